@@ -3,11 +3,14 @@
 Either replica may hold the only good copy of such a block. A resync leaves the block alone if it is
 merely under a write intent, and the target has every acknowledged write. Otherwise the block must
 be copied, because a client may have written it. The target then keeps an undo version first.
+`verify/disputed.py` says which listed blocks need no such care, and are copied like any other.
 """
 
 from __future__ import annotations
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.condemned import spans_within
+from repl.core.model.coverage import spans_in
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
@@ -27,23 +30,29 @@ def to_json(target: Peer, owed: list[Bitmap]) -> dict[str, bool]:
     volume, written = target.volume, _written(target)
     if not volume.listed:
         return {}
-    copied = [volume.maps.dirty[target.name], *owed] if written is None else [written]
+    disputed = volume.disputed()
+    undisputed = [
+        span
+        for listed in spans_within(volume.listed, 0, disputed.size_bytes)
+        for span in spans_in(disputed, *listed, False)
+    ]
+    suspect = [volume.maps.dirty[target.name], *owed]
+    copied = suspect if written is None else [written]
+    copies_undisputed = any(blocks.any_in(*span) for blocks in suspect for span in undisputed)
     return {
-        "spares_listed": written is not None,
-        "copies_listed": any(_touches(volume, blocks) for blocks in copied),
+        "spares_listed": written is not None and not undisputed,
+        "copies_listed": copies_undisputed or any(_touches(volume, blocks) for blocks in copied),
     }
 
 
 def spare(target: Peer, work: list[Bitmap]) -> None:
-    """Take the listed blocks out of the source's work, as far as that loses no write."""
+    """Take the disputed blocks out of the source's work, as far as that loses no write."""
     written = _written(target)
-    if written is None:
+    if written is None or not target.volume.listed:
         return
-    shift = written.block_shift
-    for start, end, _ in target.volume.listed:
-        offset = start >> shift << shift
-        length = min(-(-end >> shift) << shift, written.size_bytes) - offset
-        for piece_bytes, is_written in written.extents(offset, length) if length > 0 else ():
+    disputed = target.volume.disputed()
+    for offset, length in spans_in(disputed, 0, min(disputed.size_bytes, written.size_bytes), True):
+        for piece_bytes, is_written in written.extents(offset, length):
             for blocks in () if is_written else work:
                 blocks.clear(offset, piece_bytes)
             offset += piece_bytes

@@ -328,6 +328,8 @@ class VolumeState:
         # Owner: verify/verification.py
         #: The differences that a verify has listed. No write or resync overwrites them unasked.
         self.listed: Differences = ()
+        #: Returns the listed blocks of which another replica may have the only good copy.
+        self.disputed: Callable[[], Bitmap]
 
         # Owner: verify/replica.py
         #: The ranges (offset, length) that a heal or a repair is about to write, or has written and

@@ -22,6 +22,7 @@ from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Damage, Seen
 from repl.core.model.differences import Differences, Span, blocks_of, overlapping, union
 from repl.core.model.outbox import Op
+from repl.core.model.pins import Trust
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.states import AGREED
@@ -35,6 +36,7 @@ from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import first_verify, orders, overtaking, report
 from repl.core.verify.background import Background
 from repl.core.verify.checked_reads import CheckedReads
+from repl.core.verify.disputed import Disputed
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.forgotten import Forgotten
 from repl.core.verify.links import Link, Links
@@ -112,6 +114,8 @@ class Verification(Feature):
         self._forgotten = Forgotten(
             self._alone, self.count_client_requests, self._on_forgotten_checked
         )
+        self._disputed = Disputed(volume)
+        volume.disputed = lambda: self._disputed.blocks(self.results)
 
     @property
     def is_active(self) -> bool:
@@ -145,6 +149,7 @@ class Verification(Feature):
         self.state.verifies = True
         self.results = self._kept = self._told = results
         self._forgotten.on_opened(results.damaged, guards.ranges_of(self._volume.record.guarded))
+        self._disputed.on_opened(results)
         self._list(results)
         self._on_new_run()
         maps = self._volume.maps
@@ -289,6 +294,7 @@ class Verification(Feature):
     def on_opening(self, opening: Opening) -> None:
         self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
         self.digests.on_damage_found(opening.damaged)
+        self._disputed.has_crashed = opening.has_crashed and opening.trust is not Trust.REFUTED
 
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
@@ -389,6 +395,7 @@ class Verification(Feature):
     def on_peer_in_sync(self, peer: Peer) -> None:
         """Report what a full resync has found, if one has just ended."""
         report.emit_full_resync(peer)
+        self._disputed.on_peer_in_sync()
 
     def poll(self) -> None:
         """End the term as soon as its conditions change. Called in each turn while `is_active`."""

@@ -8,6 +8,7 @@ import pytest
 
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import intents, write_log
+from repl.core.model.damage import Damage
 from repl.core.model.differences import Difference
 from repl.core.model.pins import Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
@@ -31,6 +32,9 @@ from tests.core.pair_of_cores import (
 
 #: A byte of old data, and what it turns into.
 COLD, ROT = 3 * EXTENT + 8 * BLOCK, 0xEE
+#: A block whose write does not reach beta.
+UNSENT = (Difference(COLD, COLD + BLOCK, BLOCK),)
+ON_BETA = Results(differences=UNSENT, damage=(Damage(BETA_ID, UNSENT),))
 
 
 @pytest.fixture(autouse=True)
@@ -184,7 +188,7 @@ def test_long_recovery_spares_a_listed_difference_or_keeps_an_undo_version(
     pair = scattered_pair()
     for node in pair.nodes:
         pair.restart(node, power_loss=node.name in power_losses)
-        node.volume.state.listed = (Difference(COLD, COLD + BLOCK, BLOCK),)
+        node.volume.verification.open(Results(differences=(Difference(COLD, COLD + BLOCK, BLOCK),)))
     pair.alpha.disk[COLD] = ROT
     meet(pair)
     pair.advance(1)
@@ -210,7 +214,7 @@ def test_crashed_node_that_goes_on_alone_keeps_its_listed_damage_to_itself(meanw
     if meanwhile == "crash":
         pair.restart(pair.alpha)
     for node in pair.nodes:
-        node.volume.state.listed = (Difference(COLD, COLD + BLOCK, BLOCK),)
+        node.volume.verification.open(Results(differences=(Difference(COLD, COLD + BLOCK, BLOCK),)))
     meet(pair)
     pair.advance(1)
     assert pair.alpha.peer_state.is_established
@@ -218,6 +222,30 @@ def test_crashed_node_that_goes_on_alone_keeps_its_listed_damage_to_itself(meanw
     assert pair.beta.versions == ([] if is_spared else [UndoCause.RESYNC])
     for part in (slice(COLD), slice(COLD + BLOCK, None)):
         assert pair.beta.disk[part] == pair.alpha.disk[part]
+
+
+def crash_with_a_guarded_write(results: Results) -> Pair:
+    """Recover a pair that guards the block of its unsent write, and starts with these results."""
+    pair = scattered_pair()
+    for node in pair.nodes:
+        node.volume.verification.digests.guard(UNSENT)
+    pair.run()
+    for node in pair.nodes:
+        pair.restart(node)
+        node.volume.verification.open(results)
+    pair.alpha.disk[COLD : COLD + BLOCK] = data(4)
+    meet(pair)
+    pair.advance(1)
+    return pair
+
+
+@pytest.mark.parametrize("results", [Results(), ON_BETA], ids=["forgotten", "on the target"])
+def test_recovery_copies_a_listed_block_that_is_not_disputed(results: Results) -> None:
+    assert crash_with_a_guarded_write(results).equal()
+
+
+def test_target_keeps_an_undo_version_of_a_listed_block_that_is_not_disputed() -> None:
+    assert crash_with_a_guarded_write(ON_BETA).beta.versions == [UndoCause.RESYNC]
 
 
 @pytest.mark.parametrize("trust", [Trust.DATED, Trust.UNPROVEN])

@@ -522,3 +522,28 @@ def test_listed_damage_outlives_a_torn_page_and_a_rename() -> None:
         verify(pair.alpha, exit_status=10)
         restart_alpha_alone_after(pair, tear_and_rename)
         assert block_on(pair.alpha) is None
+
+
+def crash_in_a_write_that_only_alpha_gets(pair: Pair) -> None:
+    """Leave beta frozen, and alpha dead."""
+    with steps.connected(pair.alpha) as handle:
+        handle.pwrite(NEW, AT + BLOCK)  # both nodes get the write intent
+        pair.beta.freeze()
+        handle.aio_pwrite(NEW, AT)
+        wait_for(lambda: block_of(pair.alpha, AT) == NEW, what="alpha has the write")
+        wait_for(lambda: not stored_record(pair.alpha).condemned, what="alpha condemns nothing")
+        pair.alpha.kill()
+
+
+@pytest.mark.parametrize("damaged_on", ["alpha", "beta"])
+def test_a_heal_keeps_an_interrupted_write_that_a_client_has_read(damaged_on: str) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(getattr(pair, damaged_on), AT)
+        verify(pair.alpha, exit_status=10)
+        crash_in_a_write_that_only_alpha_gets(pair)
+        assert block_on_alpha_alone(pair) == NEW
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.alpha.ctl("verify", "r0", "--heal")
+        assert block_on(pair.alpha) == NEW
