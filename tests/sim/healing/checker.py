@@ -55,6 +55,13 @@ def blocks_in(ranges: Differences) -> set[int]:
     return {at for start, end, _ in ranges for at in range(start, end, BLOCK_BYTES)}
 
 
+def _may_be_spared(source: Node) -> set[int]:
+    """Return the listed blocks, except those that are damaged only on another replica."""
+    core = source.core
+    elsewhere = blocks_in(core.verification.results.damaged) - blocks_in(core.damaged)
+    return blocks_in(core.state.listed) - elsewhere
+
+
 def _blocks_of(spans: list[Span]) -> list[int]:
     return [at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)]
 
@@ -131,7 +138,7 @@ class Checker:
         """Return the key of a resync in `_left_out` and `_spared`. A pair has one at a time."""
         return "" if self._world.trio is None else target.name
 
-    def _is_shared(self, node: Node, block: int) -> bool:
+    def is_shared(self, node: Node, block: int) -> bool:
         """Whether all replicas show the same content."""
         shown = disk_of(node).shown(block, BLOCK_BYTES)
         return all(disk_of(e).shown(block, BLOCK_BYTES) == shown for e in self._partners_of(node))
@@ -246,7 +253,7 @@ class Checker:
         disk = disk_of(node)
         for place, flaw in disk.in_range(offset, length).items():
             block = block_of(place)
-            flaw.was_shared |= self._is_shared(node, block)
+            flaw.was_shared |= self.is_shared(node, block)
             is_chosen = self.has_chosen and any(
                 disk_of(other).in_range(block, BLOCK_BYTES) for other in self.others_of(node)
             )
@@ -315,8 +322,7 @@ class Checker:
             if not (flaw.is_exposed or is_chosen) and work_of(node).mode != OLDER:
                 raise Violation(Rule.SPREAD, f"{node.name} is given the damaged byte {place}")
             self._on_overruled(node, block, flaw)
-            if not disk.in_range(block, BLOCK_BYTES):
-                self._condemned.on_given_flaw(node, block)
+            self._condemned.on_given_flaw(node, block)
             flaw.is_exposed = True
             self._spoiled[node.name].add(block)
             return disk.tagged(place, flaw)
@@ -565,7 +571,7 @@ class Checker:
 
     def _check_partial(self, node: Node, place: int) -> None:
         """No write to a part of a listed block takes the digest from its flaw."""
-        is_same = self._is_shared(node, block_of(place))
+        is_same = self.is_shared(node, block_of(place))
         is_begun = self._partial.get(place) in node.core.parts.writes.in_flight
         if is_begun and not is_same and place in self.listed_flaws(node):
             raise Violation(Rule.LAUNDERED, f"{self._partial[place]} keeps the damage at {place}")
@@ -574,7 +580,7 @@ class Checker:
         """A client reads no guarded flaw that was listed when its read began."""
         for place, flaw in disk_of(node).in_range(op.offset, op.length).items():
             is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
-            is_same = self._is_shared(node, block_of(place))
+            is_same = self.is_shared(node, block_of(place))
             if listed.get(place) is flaw and not (flaw.is_exposed or is_patched or is_same):
                 raise Violation(Rule.READ_DAMAGE, f"{op} on {node.name} returns damage at {place}")
 
@@ -619,7 +625,7 @@ class Checker:
             if peer.phase is not self._phases.get((node.name, resync)):
                 self._phases[node.name, resync] = peer.phase
                 if peer.phase is Phase.SOURCE:
-                    self._spared[resync] = blocks_in(core.state.listed)
+                    self._spared[resync] = _may_be_spared(node)
                 elif peer.phase is Phase.JOINING:
                     self._even_out(node, target)
         results = core.verification.results

@@ -94,7 +94,9 @@ class ReadWork:
             return
         for place, flaw in self._guarded_flaws(op).items():
             is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
-            if not (is_patched or flaw.was_shared):
+            # The replica that differed may have been removed since the check has read the block.
+            is_shared = flaw.was_shared or self._checker.is_shared(node, block_of(place))
+            if not (is_patched or is_shared):
                 raise Violation(Rule.READ_DAMAGE, f"{op} on {node.name} returns damage at {place}")
 
     def _guarded_flaws(self, op: Op) -> dict[int, Flaw]:
