@@ -79,18 +79,20 @@ def follow(
         confirm(f"the backups of {source} replace the data of {volume}")
     after = standby_of(client, where, manifest, every_s)
     make_room(target, manifest)
-    # The standby may hold data that no backup of the store has.
-    keeps_undo = before is None or not is_successor(manifest, before)
 
-    def attempt() -> Applied:
+    def attempt() -> tuple[StandbyStatus | None, bool, Applied]:
+        # An update or an activation may have come in between, so `before` does not count here.
         held = require_primary(client, volume).get("standby")
-        return apply_onto(store, manifest, target, observer, held, after, keeps_undo=keeps_undo)
+        # The standby may hold data that no backup of the store has.
+        keeps = held is None or not is_successor(manifest, held)
+        done = apply_onto(store, manifest, target, observer, held, after, keeps_undo=keeps)
+        return held, keeps, done
 
-    done = patiently(observer, volume, attempt)
+    held, keeps_undo, done = patiently(observer, volume, attempt)
     reply = reply_of(volume, manifest, done) | {"standby": after}
     if not keeps_undo:
         reply["undo"] = None
-    elif before is None and not done.read_bytes:  # the volume was blank
+    elif held is None and not done.read_bytes:  # the volume was blank
         with contextlib.suppress(ReplError):
             client.run(SnapshotDelete(name=done.undo), volume)
             reply["undo"] = None
