@@ -17,7 +17,7 @@ from repl.cli import parameters
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_holder, same_volume
 from repl.cli.terminal import Terminal
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
@@ -145,7 +145,10 @@ def attach(
         command = f"replctl attach {volume}"
         command += " --hold" if hold else ""
         command += " --no-partitions" if no_partitions else ""
-        with same_volume(session.client, volume, confirm):
+        with (
+            same_volume(session.client, volume, confirm),
+            same_holder(session.client, volume, confirm),
+        ):
             confirm_take_over(volume, confirm, command)
     found = operations.attach(
         session.client,

@@ -19,6 +19,7 @@ from repl.cli.commands.catalogue import (
     where,
 )
 from repl.cli.output import Session, pass_session, write_words
+from repl.cli.targets import outdated_answer
 from repl.cluster.catalogue.requests.preview import Preview, describe
 from repl.messages import units
 from repl.messages.errors import ReplError
@@ -88,13 +89,11 @@ def delete(
     if volume and not asked.erases and not _is_unfilled(volume):
         keep_s = _say_what_is_kept(cluster, volume)
     subject = _subject(asked, cluster)
-    if confirm:
-        stake = ""
-    elif _has_later_daemon(cluster):
-        stake, arguments = _ask_what_is_lost(session, arguments)
-    else:
+    if confirm or not _has_later_daemon(cluster):
         stake = _describe_for_older_daemon(subject, keep_s)
-    previews.confirm(name, confirm, asked.confirming_command, lambda: stake)
+        previews.confirm(name, confirm, asked.confirming_command, lambda: stake)
+    else:
+        arguments = _confirm_preview(session, asked, arguments)
 
     try:
         reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
@@ -167,15 +166,28 @@ def _subject(asked: _Deletion, cluster: Reply) -> str:
     return asked.name
 
 
-def _ask_what_is_lost(session: Session, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the daemon's preview as text, and the arguments that delete exactly that.
+def _confirm_preview(
+    session: Session, asked: _Deletion, arguments: dict[str, Any]
+) -> dict[str, Any]:
+    """Prompt with the daemon's preview, and return the arguments. Raises NotConfirmed."""
+    shown, arguments = _ask_what_is_lost(session, arguments)
+    previews.confirm(asked.name, None, asked.confirming_command, lambda: describe(shown))
+    present, _ = _ask_what_is_lost(session, arguments)
+    if not shown.covers(present):
+        raise outdated_answer(f"the state of {asked.name}")
+    return arguments
+
+
+def _ask_what_is_lost(
+    session: Session, arguments: dict[str, Any]
+) -> tuple[Preview, dict[str, Any]]:
+    """Return the daemon's preview, and the arguments that delete exactly that.
 
     The request is then for what the prompt shows, even if the name passes on meanwhile.
     """
     question = commands.ClusterDelete(**arguments, dry_run=True, despite_use=True)
     shown = request(session.client, question)
-    stake = describe(Preview.from_json(shown["preview"]))
-    return stake, arguments | {"id": arguments["id"] or shown["id"]}
+    return Preview.from_json(shown["preview"]), arguments | {"id": arguments["id"] or shown["id"]}
 
 
 def _outcome(asked: _Deletion, subject: str, keep_s: int, *, is_changed: bool) -> str:

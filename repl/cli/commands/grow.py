@@ -19,7 +19,7 @@ from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_backings, same_volume
 from repl.messages import units
 from repl.messages.errors import DaemonUnreachable, ReplError, UsageError, from_json
 from repl.messages.sanitize import one_line
@@ -85,7 +85,10 @@ def grow(
     size_bytes = _total_bytes(name, size.strip(), before_bytes)
     request: dict[str, Any] = {"size_bytes": size_bytes}
     if overwrite:
-        with same_volume(session.client, name, confirm):
+        with (
+            same_volume(session.client, name, confirm),
+            same_backings(session.client, name, confirm),
+        ):
             _confirm(name, overwrite, confirm, before_bytes, size_bytes)
         request["overwrite"] = ",".join(overwrite)
     elif sys.stdin.isatty() and sys.stderr.isatty():

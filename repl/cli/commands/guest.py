@@ -12,7 +12,7 @@ import click
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_holder, same_volume
 from repl.libvirt import virsh
 from repl.libvirt.arrivals import Arrivals
 from repl.libvirt.disks import GuestDisks
@@ -48,6 +48,7 @@ def take_over(session: Session, name: str, confirm: str | None) -> None:
     with contextlib.ExitStack() as checks:
         for volume in volumes:
             checks.enter_context(same_volume(session.client, volume, confirm))
+            checks.enter_context(same_holder(session.client, volume, confirm))
         confirm_by_name(name, confirm, command, lambda: f"After this, {loss}.", loss, kind="guest")
     disks.take_over()
     result = {"guest": domain.name, "uuid": domain.uuid, "volumes": volumes}

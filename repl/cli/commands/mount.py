@@ -22,7 +22,7 @@ from repl.cli.commands.attach import (
 )
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.output import Session, pass_session, write_words
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_holder, same_volume
 from repl.messages.errors import ReplError, UsageError
 
 
@@ -77,7 +77,10 @@ def mount(
         write_words(peer_dead_statement(session, volume, peer_dead))
     operations.attachments(session.client).check_allowed()
     if take_over:
-        with same_volume(session.client, volume, confirm):
+        with (
+            same_volume(session.client, volume, confirm),
+            same_holder(session.client, volume, confirm),
+        ):
             confirm_take_over(volume, confirm, request.command())
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
     done = operations.mount(

@@ -19,7 +19,7 @@ from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_history, same_volume
 from repl.cli.terminal import Terminal
 from repl.cluster.catalogue.requests.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
@@ -258,7 +258,10 @@ def _onto(
     require_room(session.client, volume, manifest)
     has_lost = lost.warn_of_undo(session.client, volume)
     command = f"repeat the command with  --confirm {volume}"
-    with same_volume(session.client, volume, confirm):
+    with (
+        same_volume(session.client, volume, confirm),
+        same_history(session.client, volume, confirm),
+    ):
         previews.confirm(volume, confirm, command, describe_stake)
     overwrites.warn_of_group(session, volume)
     done = apply_onto(store, manifest, Target.of(session.client, volume), Terminal(session))

@@ -14,7 +14,7 @@ from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_redundancy, same_volume
 from repl.messages import units
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
@@ -123,7 +123,10 @@ def _compare(
     if is_asked or _is_unrelated(found, source):
         command = f"replctl resync {volume} --full --from {source} --confirm {volume}"
         loss = f"every block that differs from {source}'s is overwritten here"
-        with same_volume(session.client, volume, confirm):
+        with (
+            same_volume(session.client, volume, confirm),
+            same_redundancy(session.client, volume, confirm),
+        ):
             confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source), loss)
     reply = session.client.run(ResyncFull(source=source), volume)
     session.done(reply, f"the replica of {volume} on this node is compared with {source}'s.")

@@ -312,7 +312,7 @@ def rollback(
     from repl.cli import lost, overwrites
     from repl.cli.commands.grow import size_hint
     from repl.cli.progress_line import ProgressLine
-    from repl.cli.targets import same_volume, unchanged
+    from repl.cli.targets import same_history, same_volume, unchanged
     from repl.cluster.catalogue.requests.consequences import rollback_to
 
     if abandon == (name is not None):
@@ -332,6 +332,7 @@ def rollback(
 
     with (
         same_volume(session.client, volume, confirm),
+        same_history(session.client, volume, confirm),
         unchanged(f"the snapshot {name}", confirm, identify),
     ):
         previews.confirm(

@@ -91,8 +91,11 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
 
 
 def _discarded(found: dict[str, Any], keep: str) -> list[object]:
-    """Return the generations that the other side has made since the fork."""
-    return [side.get("generations") for side in _tables(found, "sides") if side.get("node") != keep]
+    """Return what tells how much the other side has written since the fork."""
+    # A primary writes without a new generation. It must be demoted, so its role changes.
+    keys = "generations", "role", "changed_bytes_at_most"
+    others = (side for side in _tables(found, "sides") if side.get("node") != keep)
+    return [side.get(key) for side in others for key in keys]
 
 
 def _confirm(session: Session, volume: str, keep: str, confirm: str | None) -> None:

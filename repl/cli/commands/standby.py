@@ -14,7 +14,7 @@ from repl.api.standby import EVERY_S
 from repl.cli import parameters, stores
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
-from repl.cli.targets import same_volume
+from repl.cli.targets import same_history, same_volume
 from repl.cli.terminal import Terminal
 from repl.messages.units import format_size, parse_duration
 
@@ -35,7 +35,7 @@ def amounts(manifest: Manifest, written_bytes: int) -> str:
 
 def confirm_loss(session: Session, volume: str, given: str | None, loss: str) -> None:
     command = f"repeat the command with  --confirm {volume}"
-    with same_volume(session.client, volume, given):
+    with same_volume(session.client, volume, given), same_history(session.client, volume, given):
         confirm_by_name(volume, given, command, lambda: f"If you continue, {loss}.", loss)
 
 

@@ -28,8 +28,9 @@ class Started(BaseException):
     """The command has gone on to change the volume."""
 
 
-def serve(daemon, entry_id="1", volume_id="1", snapshot_id="1"):
-    daemon.serve_status(recorded.status(recorded.volume(entry_id=entry_id, volume_id=volume_id)))
+def serve(daemon, entry_id="1", volume_id="1", snapshot_id="1", **fields):
+    volume = recorded.volume(entry_id=entry_id, volume_id=volume_id, **fields)
+    daemon.serve_status(recorded.status(volume))
     snapshot = {"name": "monday", "id": snapshot_id, "made_at_s": 1, "size_bytes": 1}
     daemon.on("GET", "/v1/volumes/r0/snapshots", (200, {"snapshots": [snapshot]}))
     daemon.on("GET", "/v1/cluster", (200, {"volumes": [{"name": "r0", "id": entry_id}]}))
@@ -87,3 +88,20 @@ def test_a_volume_of_the_files_is_known_by_its_volume_id(answer):
 
 def test_a_snapshot_that_is_taken_anew_during_the_prompt_is_not_rolled_back_to(answer):
     assert not answer(ROLLBACK, {}, {"snapshot_id": "2"})
+
+
+@pytest.mark.parametrize("words", [ROLLBACK, RESTORE], ids=" ".join)
+def test_data_that_was_restored_during_the_prompt_is_not_replaced(answer, words):
+    line = {"id": "1", "parent": "", "root": "1"}
+    assert not answer(words, {"line": line}, {"line": line, "overwrite_id": "2"})
+
+
+def test_a_node_that_got_the_volume_during_the_prompt_keeps_it(answer):
+    before = {"holder": {"node": "beta", "number": 1}}
+    after = {"holder": {"node": "gamma", "number": 2}}
+    assert not answer(("attach", "r0", "--take-over"), before, after)
+
+
+def test_a_replica_that_was_primary_during_the_prompt_is_not_discarded(answer):
+    after = {"generation": {"counter": 9, "id": "9"}}
+    assert not answer(("volume", "adopt", "r0", "--discard"), {}, after)

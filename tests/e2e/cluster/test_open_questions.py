@@ -1,5 +1,7 @@
 """What a command would destroy changes while its question is open."""
 
+import contextlib
+import shutil
 from unittest import mock
 
 import pytest
@@ -7,13 +9,18 @@ import pytest
 from repl.cli.main import main
 from repl.messages.errors import NotConfirmed
 from tests.cli.commands.test_role import at_a_terminal
-from tests.e2e.cluster.test_delayed_commands import copy_ids, make
+from tests.e2e.cluster.test_delayed_commands import copy_ids, make, run_delayed  # noqa: F401
+from tests.e2e.cluster.test_wastebasket import create, start
+from tests.e2e.growth.test_grow_over_data import append_ext4, behind_the_end
 from tests.e2e.replication import test_split_brain as split
 from tests.e2e.snapshots import steps
+from tests.e2e.snapshots.test_rollback import slow, start_rollback  # noqa: F401 (a fixture)
+from tests.e2e.snapshots.test_standby import site  # noqa: F401 (a fixture)
 from tests.e2e.verify import test_damage
 from tests.e2e.verify.test_verify import UNSAMPLED, damage
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, finish, wait_for
 from tests.support.listing import ctl
+from tests.support.nodes import Nodes
 from tests.support.pair import Pair
 from tests.support.three_replicas import running_nodes
 
@@ -22,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def nodes():
-    with running_nodes(3) as found:
+    with running_nodes(3, cluster=('commands = "/usr/bin"',)) as found:
         yield found
 
 
@@ -119,3 +126,125 @@ def test_a_replica_that_has_become_the_only_copy_stays(small_pair, answer_late, 
 
     exit_status = answer_late(alpha, ["volume", *words.split()], "r0", meanwhile)
     assert exit_status == NotConfirmed.exit_status
+
+
+def test_a_deletion_that_promised_the_wastebasket_does_not_erase(answer_late):
+    with Nodes.make(2) as nodes:
+        alpha, beta = start(nodes)
+        create(alpha)
+
+        def meanwhile():
+            for node in (alpha, beta):
+                node.cluster = ("keep_deleted = 0",)
+                node.write_config()
+                ctl(node, "config", "reload")
+            wait_for(lambda: not any(it["keep_deleted_s"] for it in ctl(alpha, "list")["nodes"]))
+
+        assert answer_late(alpha, ["delete", "db"], "db", meanwhile) == NotConfirmed.exit_status
+
+
+@pytest.mark.parametrize(
+    "words", ["snapshot create {} later", "set {} start=command:/usr/bin/true"]
+)
+def test_a_purge_takes_no_later_snapshot_or_service(nodes, answer_late, words):
+    name = f"purge-{words.split()[0]}"
+    primary = make(nodes, name)
+
+    def meanwhile():
+        ctl(primary, *words.format(name).split())
+
+    exit_status = answer_late(primary, ["delete", name, "--purge"], name, meanwhile)
+    assert exit_status == NotConfirmed.exit_status
+
+
+def test_a_client_may_leave_while_a_deletion_asks(nodes, answer_late):
+    primary = make(nodes, "left")
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(steps.connected(primary, "left"))
+        assert answer_late(primary, ["delete", "left"], "left", stack.close) == 0
+
+
+def test_a_resolution_discards_no_later_writes(answer_late, ledger):
+    with Pair.make(counted=True) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        split.write_apart(pair, pair.wire, ledger)
+
+        def meanwhile():
+            steps.write(pair.beta, (8 * MIB, MIB))
+            split.demote(pair.beta)
+
+        words = ["splitbrain", "resolve", "r0", "--keep=alpha"]
+        assert answer_late(pair.beta, words, "r0", meanwhile) == NotConfirmed.exit_status
+
+
+def test_a_grow_does_not_zero_a_backing_that_came_later(small_pair, answer_late):
+    alpha, beta = small_pair.nodes
+    small_pair.start_in_sync(primary=alpha)
+    behind = []
+
+    def meanwhile():
+        beta.stop()
+        former = beta.backing()
+        beta.disk_folder = beta.folder / "other"
+        beta.disk_folder.mkdir()
+        shutil.copy(former, beta.backing())
+        behind.append(append_ext4(beta.backing()))
+        beta.write_config()
+        beta.start()
+        beta.wait_volume(lambda v: v["problem"], "refuses the other backing")
+        beta.ctl_ok("volume", "adopt", "r0", "--discard", "--confirm=r0")
+        small_pair.wait_in_sync()
+
+    answer_late(alpha, ["volume", "grow", "r0", "+1M", "--overwrite=beta"], "r0", meanwhile)
+    assert [behind_the_end(beta.backing())] == behind
+
+
+def test_a_later_rollback_is_not_abandoned(slow, answer_late):  # noqa: F811
+    pair, disk, good, bad = slow
+    alpha = pair.alpha
+
+    def meanwhile():
+        command = start_rollback(alpha)
+        alpha.wait_volume(lambda _: alpha.backing().read_bytes() != bad, "has begun")
+        alpha.kill()
+        finish(command, 60)
+        disk.heal()
+        for node in pair.nodes:
+            steps.spoil(node, good[-4096:])
+        alpha.start()
+        alpha.wait_open()
+        alpha.wait_volume(lambda v: v["snapshots"]["rollback"]["problem"], "is stuck")
+        pair.wait_in_sync()
+
+    answer_late(alpha, ["snapshot", "rollback", "r0", "--abandon"], "r0", meanwhile)
+    assert not alpha.volume()["serving"]
+
+
+def test_a_standby_that_was_activated_meanwhile_keeps_its_data(site, answer_late):  # noqa: F811
+    alpha, written = site.alpha, []
+    follow = ("follow", *site.store, "r0", "far")
+    site.back_up()
+    site.run(*follow)
+
+    def meanwhile():
+        site.run("activate", "far")
+        written.append(steps.write(alpha, (0, 4096), volume="far"))
+
+    answer_late(alpha, ["backup", *follow], "far", meanwhile)
+    assert [steps.read(alpha, "far")] == written
+
+
+def test_a_delayed_follow_keeps_what_the_standby_has_got_meanwhile(site, run_delayed):  # noqa: F811
+    alpha, newer = site.alpha, []
+    follow = ("follow", *site.store, "r0", "far", "--confirm=far")
+    site.back_up()
+    site.run(*follow)
+
+    def meanwhile():
+        newer.append(steps.write(alpha, (0, 4096)))
+        site.back_up()
+        site.run("update", "far")
+
+    run_delayed(alpha, ["backup", *follow], "restore-begin", meanwhile)
+    kept = [name for name in steps.holders(alpha, "far") if name.startswith("before-restore")]
+    assert [steps.read(alpha, f"far@{name}") for name in kept] == newer

@@ -120,6 +120,11 @@ class Preview:
         names = [field.name for field in dataclasses.fields(self)]
         return Preview(**{name: getattr(self, name) + getattr(other, name) for name in names})
 
+    def covers(self, later: Preview) -> bool:
+        """Return whether a confirmation of this preview also holds for a later one."""
+        kinds = "volumes", "replicas", "snapshots", "backups", "overwritten", "in_use", "unknown"
+        return all(set(getattr(later, kind)) <= set(getattr(self, kind)) for kind in kinds)
+
     def to_json(self) -> dict[str, Any]:
         """Return the JSON object, with lists in place of tuples."""
         return dict(json.loads(json.dumps(dataclasses.asdict(self))))
