@@ -11,10 +11,10 @@ from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.status import read_volume
 from repl.cli import parameters
-from repl.cli.commands.undo import undo_outlook
+from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.targets import same_redundancy, same_volume
+from repl.cli.targets import same_redundancy, same_volume, unchanged
 from repl.messages import units
 from repl.messages.errors import UsageError
 from repl.messages.sanitize import one_line
@@ -126,6 +126,7 @@ def _compare(
         with (
             same_volume(session.client, volume, confirm),
             same_redundancy(session.client, volume, confirm),
+            unchanged("the space for an undo", confirm, lambda: _outlook(session, volume).fits),
         ):
             confirm_by_name(volume, confirm, command, lambda: _stake(session, found, source), loss)
     reply = session.client.run(ResyncFull(source=source), volume)
@@ -165,5 +166,8 @@ def _stake(session: Session, volume: VolumeStatus, source: str) -> str:
             f"also if {source}'s is the damaged one. Until the end, {usable}.",
             f"To see first what differs, and keep both replicas:  replctl verify {name}",
         ]
-    node = session.client.status()["node"]
-    return "\n".join([*lines, undo_outlook(session, name, node, None).text])
+    return "\n".join([*lines, _outlook(session, name).text])
+
+
+def _outlook(session: Session, volume: str) -> Outlook:
+    return undo_outlook(session, volume, session.client.status()["node"], None)

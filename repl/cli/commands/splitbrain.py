@@ -79,7 +79,8 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
     session.client.keep_to(volume)
 
     def identify() -> object:
-        return _discarded(session.client.run(SplitBrainShow(), volume), keep)
+        found = session.client.run(SplitBrainShow(), volume)
+        return _discarded(found, keep), _outlook(session, volume, keep, found).fits
 
     with (
         same_volume(session.client, volume, confirm),

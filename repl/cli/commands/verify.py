@@ -298,7 +298,12 @@ def _confirm_repair(
         lines.append(f"{primary} is primary: its clients will read the new content.")
     lines += [outlook.text for outlook in outlooks]
     loss = f"the blocks that differ are overwritten on {target}"
-    confirm_by_name(name, given.get("--confirm"), command, lambda: "\n".join(lines), loss)
+
+    def undo_fits() -> object:
+        return [_outlook(session, volume, node, found["differing_bytes"]).fits for node in targets]
+
+    with unchanged("the space for an undo", given.get("--confirm"), undo_fits):
+        confirm_by_name(name, given.get("--confirm"), command, lambda: "\n".join(lines), loss)
     for outlook in outlooks:
         if "--confirm" in given and not outlook.fits:
             write_words(outlook.text)

@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -94,6 +95,27 @@ def test_a_repair_copies_no_damage_that_was_found_meanwhile(small_pair, answer_l
 
     answer_late(alpha, ["verify", "r0", "--repair", "--from=alpha"], "r0", meanwhile)
     assert test_damage.read(alpha, later) == test_damage.block_at(later)
+
+
+@pytest.mark.parametrize(
+    "words", ["verify r0 --repair --from=alpha", "resync r0 --full --from=alpha"]
+)
+def test_nothing_is_overwritten_without_the_promised_undo(small_pair, answer_late, words):
+    alpha, beta = small_pair.nodes
+    test_damage.start_covered(small_pair)
+    damage(beta, UNSAMPLED)
+    test_damage.named(alpha)
+
+    def meanwhile():
+        beta.volumes = tuple(
+            replace(each, options=(*each.options, "undo_size = 0")) for each in beta.volumes
+        )
+        beta.write_config()
+        beta.stop()
+        beta.start()
+        small_pair.wait_in_sync()
+
+    assert answer_late(beta, words.split(), "r0", meanwhile) == NotConfirmed.exit_status
 
 
 def test_a_later_split_brain_is_not_resolved(answer_late, ledger):
