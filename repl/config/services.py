@@ -154,8 +154,9 @@ def may_have_moved_on(
 
 
 def drops_entry(former: Sequence[ServiceSettings], new: Sequence[ServiceSettings]) -> bool:
-    """Return whether a new list lacks an entry of the former one, other than an address."""
-    needed = (each for each in former if each.kind != "ip")
+    """Return whether a new list lacks an entry of the former one. Any address replaces another."""
+    has_address = any(each.kind == "ip" for each in new)
+    needed = (each for each in former if not (has_address and each.kind == "ip"))
     return not all(any(map(each.runs_like, new)) for each in needed)
 
 

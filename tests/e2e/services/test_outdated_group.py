@@ -256,3 +256,12 @@ def test_a_switch_does_not_lead_an_address_to_the_bare_directory(shared):
     shared.wait_state(shared.alpha, "running")
     shared.alpha.ctl("switch", "data")
     assert not is_bare_behind_address(shared.beta)
+
+
+def test_a_second_failed_change_does_not_lead_an_address_to_the_bare_directory(shared):
+    shared.alpha.ctl_ok("failover", "pause", "data")
+    shared.alpha.ctl("set", "data", f'start=["mount:/srv/db", {ADDRESS}, {ABSENT}]')
+    mistyped = '{ service = "mount:/srv/db", options = "mistyped" }'
+    shared.alpha.ctl("set", "data", f"start=[{mistyped}]")
+    wait_for(lambda: shared.alpha.volume("data")["services"]["state"] in ("failed", "running"))
+    assert not is_bare_behind_address(shared.alpha)

@@ -549,3 +549,25 @@ def test_a_restart_does_not_return_to_a_program_whose_successor_has_run(blank):
     primary = wait_for(lambda: [e for e in blank.nodes if e.volume()["serving"]], DEADLINE_S)[0]
     wait_for(lambda: primary.volume()["services"]["state"] in ("failed", "running"), DEADLINE_S)
     assert not blank.take_starts()
+
+
+def test_a_failure_that_etcd_has_missed_does_not_undo_a_list_that_has_run_since(blank):
+    alpha, beta = blank.nodes
+    blank.create(blank.mount, blank.app)
+    ctl(alpha, "services", "stop", "r0")
+    successor = blank.nodes.folder / "commands/successor"
+    successor.write_text('#!/bin/sh\ntest "$1" != start\n')
+    ctl(alpha, "set", "r0", f"start=[{blank.mount}, {blank.successor}]")
+    blank.nodes.voters.kill(0, 1, 2)
+    assert code_of(alpha, "services", "start", "r0") == "SERVICE_REJECTED"
+    successor.write_text("#!/bin/sh\n")
+    ctl(alpha, "switch", "r0", "--to", "beta")
+    assert outcome_on(beta) == "running"
+    assert "commands/successor" in str(beta.volume()["services"]["entries"])
+    blank.take_starts()
+    beta.kill()
+    blank.nodes.voters.start(0, 1, 2)
+    wait_for(lambda: alpha.volume()["serving"], DEADLINE_S)
+    wait_for(lambda: '"trial":{' not in stored_catalogue(alpha), DEADLINE_S)
+    wait_services(alpha, "running")
+    assert not blank.take_starts()

@@ -288,6 +288,8 @@ class Runner:
         """Take it that these services may have run since the `former` list did."""
         if self.former is not None and self.has_list(self._ordered):
             self._has_moved_on |= may_have_moved_on(self.former, self._ordered, started)
+            # Such a list stays final for the changes that follow it.
+            self._has_moved_on |= not may_return(self.former, self._ordered)
 
     def _note_unwatched(self) -> None:
         """Take it that this list, and any list in between, may have run since `former` did."""
@@ -335,7 +337,8 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
-            self._note_started(self._ordered)  # on the next primary
+            self._forget_undoing()
+            self._note_unwatched()  # on the next primary
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -382,6 +385,12 @@ class Runner:
         self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)
         self.change(former)
         return True
+
+    def _forget_undoing(self) -> None:
+        """Return to a rejected list that the catalogue still has. The next primary may run it."""
+        if self.former is not None and not self.has_list(self._ordered):
+            self.trial_outcome = False
+            self.change(self._ordered)
 
     def _with_way_back(self, error: ReplError) -> ReplError:
         """Return the error, with the command that undoes the change if that is final."""

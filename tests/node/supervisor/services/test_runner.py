@@ -381,3 +381,12 @@ async def test_a_second_change_does_not_undo_a_replacement_that_has_run(on_trial
     await serve(opened)
     await outcome_of(on_trial, opened, "ab", "ac")
     assert await outcome_of(on_trial, opened, "ab", "ax") == "ax"
+
+
+@in_loop
+async def test_a_former_primary_forgets_that_it_has_undone_a_list(on_trial):
+    opened = on_trial.open("a", "b")
+    await serve(opened)
+    await outcome_of(on_trial, opened, "ab", "ax")
+    await leave(opened)
+    assert (opened.has_list(listed(on_trial, "ax")), opened.trial_outcome) == (True, False)
