@@ -170,11 +170,17 @@ class Results:
         return union(_without(self.differences, proven), found)
 
     def note(self, seen: Seen, now_s: int, replica_count: int = PAIR) -> Results:
-        """Record what was found outside a run."""
+        """Record what was found outside a run. New damage on the source of a repair stops that."""
         if self._has_listed(seen):
             return self  # this is most reads around damage, and the lists are long
         new = self.record(seen, 0, now_s, replica_count)
-        return self if new == self else replace(new, revision=self.revision + 1, has_news=True)
+        if new == self:
+            return self
+        source_id = 0 if self.running is None else self.running.source_id
+        if new.damage_of(source_id).found_bytes > self.damage_of(source_id).found_bytes:
+            # The repair would keep that damage, of which its operator has not been warned.
+            new = new.stop(now_s, "new damage was found on its source")
+        return replace(new, revision=self.revision + 1, has_news=True)
 
     def _has_listed(self, seen: Seen) -> bool:
         lists = [(self.damage_of(each).ranges, spans) for each, spans in seen.damaged.items()]

@@ -144,6 +144,8 @@ class Check:
         self.end = end
         self.outcome = PieceOutcome()
         self.is_over = False
+        #: The blocks for which `Aim.source_id` holds. None until the first comparison.
+        self._ordered: int | None = None
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
     def _compare(self) -> None:
@@ -180,12 +182,10 @@ class Check:
         undoubted: `beyond_doubt` of the comparison.
         """
         aim = self._aim
-        if aim.source_id:
-            return 0
         # A read's mismatch proves no damage while the good copy may be away.
         proven = undoubted if aim.on_concluded is None else good
         will_be_healed = good if aim.heals and not was_healed else 0
-        return proven & ~will_be_healed & ~digested_in(answer)
+        return proven & ~will_be_healed & ~self._chosen & ~digested_in(answer)
 
     def _listed_on(self, node_id: int) -> int:
         """Return the blocks that count as damaged on a replica before this check."""
@@ -193,6 +193,17 @@ class Check:
         is_local = node_id == self._replicas.volume.record.node_id
         listed = replica.state.damaged if is_local else replica.results().damage_of(node_id).ranges
         return mask_of(self._offset, spans_within(listed, self._offset, self._length))
+
+    def _limit_repair(self, source: VerifyResult, damaged: int) -> None:
+        """Leave the unknown damage of a repair's source out: its operator has not been warned."""
+        if self._ordered is None:
+            known = self._listed_on(self._aim.source_id) | condemned_in(source)
+            self._ordered = ~damaged | known
+
+    @property
+    def _chosen(self) -> int:
+        """The blocks in which an operator keeps the content of one replica."""
+        return self._ordered or 0
 
     def _still_listed(
         self, answers: list[VerifyResult], unequal: int, good: list[int]
@@ -285,6 +296,10 @@ class _Check(Check):
         self._beyond_doubt = beyond_doubt([here, there], proof.unequal)
         good = [proof.good_here, proof.good_there]
         self._kept_listed = self._still_listed([here, there], proof.unequal, good)
+        if self._peer is not None and self._aim.source_id == self._peer.node_id:
+            self._limit_repair(there, proof.damaged_there)
+        elif self._aim.source_id:
+            self._limit_repair(here, proof.damaged_here)
         self._condemn(proof, here, there)
         if self.is_over:
             return
@@ -345,7 +360,7 @@ class _Check(Check):
             lost = proof.damaged_here if aim.on_concluded is None else 0
         elif not is_pair and aim.gives_up and not aim.is_tentative and self._is_leaving_out:
             lost = proof.damaged_here & ~proof.good_there
-        accepted = proof.damaged_here & ~proof.unequal if aim.source_id else 0
+        accepted = proof.damaged_here & ~proof.unequal & self._chosen
         sides = [(here, proof.damaged_here, proof.unreadable_here, False)]
         if is_pair:
             sides.append((there, proof.damaged_there, proof.unreadable_there, True))
@@ -409,8 +424,8 @@ class _Check(Check):
         if self._peer is None or not self._aim.source_id:
             return 0
         if self._aim.source_id == self._peer.node_id:
-            return proof.damaged_there & proof.good_here
-        return proof.damaged_here & proof.good_there
+            return proof.damaged_there & proof.good_here & self._chosen
+        return proof.damaged_here & proof.good_there & self._chosen
 
     def _on_saved(self, here: VerifyResult, there: VerifyResult) -> None:
         if self._goes_on(here, there):
@@ -462,12 +477,12 @@ class _Check(Check):
             copies[VerifyStep.HEAL, True] = proof.damaged_there & proof.good_here
         if self._aim.source_id:
             to_peer = self._aim.source_id != self._peer.node_id
-            copies[VerifyStep.REPAIR, to_peer] = proof.differing
+            copies[VerifyStep.REPAIR, to_peer] = proof.differing & self._chosen
             # The operator's choice also holds for a block that only the damaged replica can read.
             kept_bad, other_bad = proof.unreadable_here, proof.unreadable_there
             if not to_peer:
                 kept_bad, other_bad = other_bad, kept_bad
-            copies[VerifyStep.MEND, to_peer] = other_bad & ~kept_bad
+            copies[VerifyStep.MEND, to_peer] = other_bad & ~kept_bad & self._chosen
         return copies
 
     def _adopt(self, proof: UnitProof, here: VerifyResult) -> None:
@@ -476,7 +491,7 @@ class _Check(Check):
         if self._replicas.lacks_a_replica:
             # Without a proof, two that agree must not outvote the third replica.
             mask &= proof.unequal
-        accepted = proof.damaged_here & ~proof.unequal if self._aim.source_id else 0
+        accepted = proof.damaged_here & ~proof.unequal & self._chosen
         proof.damaged_here &= ~accepted
         proof.damaged_there &= ~accepted
         for blocks, digests in (

@@ -55,6 +55,8 @@ class TrioCheck(Check):
         if not self._goes_on(*answers):
             return
         proof = judge_three(answers)
+        if self._kept is not None:
+            self._limit_repair(answers[self._kept], proof.damaged[self._kept])
         self._condemn(proof)
         if self.is_over:
             return
@@ -85,7 +87,7 @@ class TrioCheck(Check):
         lost = undoubted
         for place in PLACES:
             lost &= proof.unusable(place)
-        accepted = 0 if self._kept is None else proof.damaged[HERE] & ~proof.unequal
+        accepted = proof.damaged[HERE] & ~proof.unequal & self._chosen
         for place, answer in enumerate(proof.answers):
             unprotected = self._unprotected(
                 answer,
@@ -107,7 +109,7 @@ class TrioCheck(Check):
         """Return the good blocks that an operator's repair replaces with proven damage."""
         if self._kept is None:
             return 0
-        return proof.damaged[self._kept] & proof.good_anywhere
+        return proof.damaged[self._kept] & proof.good_anywhere & self._chosen
 
     def _on_saved(self, answers: list[VerifyResult]) -> None:
         if self._goes_on(*answers):
@@ -121,7 +123,7 @@ class TrioCheck(Check):
         if kept is not None:
             # The operator's choice also holds for a block that only a damaged replica can read.
             for target in PLACES:
-                blocks = proof.unreadable[target] & ~proof.unreadable[kept]
+                blocks = proof.unreadable[target] & ~proof.unreadable[kept] & self._chosen
                 yield _Copy(VerifyStep.MEND, kept, target, blocks)
         for source, target in permutations(PLACES, 2):
             blocks = proof.unreadable[target] & ~proof.unusable(source)
@@ -132,7 +134,8 @@ class TrioCheck(Check):
                 yield _Copy(VerifyStep.HEAL, source, target, blocks)
         if kept is not None:
             for target in PLACES:
-                yield _Copy(VerifyStep.REPAIR, kept, target, proof.differing(kept, target))
+                blocks = proof.differing(kept, target) & self._chosen
+                yield _Copy(VerifyStep.REPAIR, kept, target, blocks)
 
     def _begin_copy(self, copy: _Copy) -> None:
         self._tried[copy.step, copy.target] |= copy.blocks
@@ -205,7 +208,7 @@ class TrioCheck(Check):
 
     def _adopt(self, proof: TrioProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
-        accepted = 0 if self._kept is None else proof.damaged[HERE] & ~proof.unequal
+        accepted = proof.damaged[HERE] & ~proof.unequal & self._chosen
         proof.damaged = [blocks & ~accepted for blocks in proof.damaged]
         for blocks, digests in (
             (proof.adoptable & ~accepted, proof.expected),

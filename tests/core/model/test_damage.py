@@ -119,3 +119,14 @@ def test_the_counts_of_a_former_replica_do_not_displace_listed_damage():
 def test_listed_damage_is_dated_after_a_record_that_it_displaces():
     noted = WITH_FORMER.note(seen([5], node_ids=(BETA,)), NOW_S + 2)
     assert noted.damage_of(ALPHA).found_s > WITH_FORMER.damage_of(3).found_s
+
+
+@pytest.mark.parametrize(("source_id", "goes_on"), [(ALPHA, False), (BETA, True), (0, True)])
+def test_new_damage_stops_only_a_repair_from_that_replica(source_id, goes_on):
+    running = Results().begin(replace(RUN, source_id=source_id))
+    assert (running.note(seen([5]), NOW_S).running is not None) == goes_on
+
+
+def test_known_damage_does_not_stop_a_repair():
+    running = Results().note(seen([4, 5]), NOW_S).begin(replace(RUN, source_id=ALPHA))
+    assert running.note(seen([5]), NOW_S).running is not None

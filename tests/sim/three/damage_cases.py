@@ -240,6 +240,15 @@ def a_repair_from_the_follower_overwrites_both_members(three: Damaged) -> None:
 
 
 @case
+def a_repair_leaves_out_damage_of_its_source_that_is_not_listed(three: Damaged) -> None:
+    three.rot(three.b)
+    three.verify()
+    three.checker.plant(three.c, AT, 2)
+    three.verify(source=three.c.name)
+    expect_listed(three.a, three.b, three.c)
+
+
+@case
 def an_exchange_keeps_the_list(three: Damaged) -> None:
     three.rot(three.c)
     three.verify()
