@@ -223,6 +223,14 @@ class Coverage:
         before = self.uncondemned_damage(start, first - start)
         return before + self.uncondemned_damage(last, end - last)
 
+    def condemned_parts(self, offset: int, length: int) -> list[Span]:
+        """Return the parts of a change that lie in condemned blocks which it does not replace."""
+        first, last = whole_blocks(offset, length, self.uncovered.size_bytes)
+        if first >= last:
+            return self.condemned.within(offset, length)
+        before = self.condemned.within(offset, first - offset)
+        return before + self.condemned.within(last, offset + length - last)
+
     def condemn(self, spans: list[Span]) -> None:
         """Condemn these blocks. A full set leaves out only those that have a digest."""
         self.condemned.add(spans)

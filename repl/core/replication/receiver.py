@@ -436,7 +436,10 @@ class Receiver:
 
     def _process(self) -> None:
         while self._inbox and not self._held and self.is_alive:
-            if self._volume.coverage.guards.ranges and self._holds_for_guard(self._inbox[0]):
+            coverage = self._volume.coverage
+            if coverage.condemned.ranges and self._refuses_part_of_condemned(self._inbox[0]):
+                return
+            if coverage.guards.ranges and self._holds_for_guard(self._inbox[0]):
                 return
             frame = self._inbox.popleft()
             self._marked_ahead = max(0, self._marked_ahead - 1)
@@ -467,9 +470,31 @@ class Receiver:
             coverage.condemn_for_change(damaged)
         if coverage.damage_beside(offset, length) == damaged:
             return False  # there is none, or all replicas agree on it
+        self._refuse_write()
+        return True
+
+    def _refuses_part_of_condemned(self, frame: Frame) -> bool:
+        """Keep the partial-write rule for a block that is condemned already.
+
+        No partial write releases it. If several made it equal to the primary's block, the next
+        check would condemn that one too.
+        """
+        kind, _seq, offset, length, _generation, _flags, _payload = frame
+        volume = self._volume
+        # The frame is validated later, in `_numbered`.
+        if not _is_change(kind) or kind in _RESYNC or not 0 < length <= volume.size_bytes - offset:
+            return False
+        parts = volume.coverage.condemned_parts(offset, length)
+        if self._peer.phase is _TARGET:
+            # This resync releases those. A refusal of each write could keep it from reaching them.
+            parts = [part for part in parts if not volume.maps.remaining.all_in(*part)]
+        if parts:
+            self._refuse_write()
+        return bool(parts)
+
+    def _refuse_write(self) -> None:
         self.hold()
         self._peer.drop("a write changes a part of a damaged block: the handshake begins anew")
-        return True
 
     def _holds_for_guard(self, frame: Frame) -> bool:
         """Return whether the next frame must wait before it uncovers a guarded block.
