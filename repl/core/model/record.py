@@ -132,6 +132,8 @@ class VolumeRecord:
     condemned: tuple[int, ...] = ()
     #: Whether `condemned` has had no room for some blocks, which only their digests protect.
     has_overflowed: bool = False
+    #: Whether listed damage may lack its digest, although it is neither overwritten nor condemned.
+    has_bare_damage: bool = False
     #: The nodes of the last move: the former peer, and the one that has taken its place.
     moved_from: str = ""
     moved_to: str = ""
@@ -327,6 +329,10 @@ class VolumeRecord:
     def with_overflow(self, has_overflowed: bool) -> VolumeRecord:
         """Say whether the condemned ranges lack blocks for which they have had no room."""
         return replace(self, has_overflowed=has_overflowed)
+
+    def with_bare_damage(self, has_bare_damage: bool) -> VolumeRecord:
+        """Say whether listed damage may have lost its digest without being condemned."""
+        return replace(self, has_bare_damage=has_bare_damage)
 
     def with_voided_holder(self, number: int) -> VolumeRecord:
         """Take the source's `voided_holder` at the end of a resync, together with its data."""

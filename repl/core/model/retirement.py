@@ -89,5 +89,5 @@ def as_new_volume(record: VolumeRecord, volume_id: int, first_id: int, now_s: in
     new = VolumeRecord(me, record.size_bytes, clean=record.clean, boot_id=record.boot_id)
     new = new.with_snapshots(record.snapshots_id, record.snapshots_serial, record.snapshots_length)
     new = new.with_guarded(record.guarded).with_condemned(record.condemned)
-    new = new.with_overflow(record.has_overflowed)
+    new = new.with_overflow(record.has_overflowed).with_bare_damage(record.has_bare_damage)
     return new.with_digests(record.digests_id, record.digests_serial).create(volume_id, first)

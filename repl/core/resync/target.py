@@ -66,6 +66,7 @@ class Target:
             raise PeerError("START: this replica is blank, and has no copy to resume")
         else:
             listed.keep_if_overwritten(volume, fields)
+            listed.uncover_unproven(volume, fields)
         self._receiver.hold()
         if not settle and source_generation != volume.commits.generation_id:
             # In its own generation, a former primary resumes afterwards unless the source has.

@@ -27,7 +27,7 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
 from repl.core.model.contact import Contact
 from repl.core.model.coverage import Coverage
-from repl.core.model.differences import Differences
+from repl.core.model.differences import Differences, Span
 from repl.core.model.fitness import FitnessReport
 from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
@@ -330,6 +330,8 @@ class VolumeState:
         self.listed: Differences = ()
         #: Returns the listed blocks of which another replica may have the only good copy.
         self.disputed: Callable[[], Bitmap]
+        #: Returns those of them that no replica lists as its damage.
+        self.unproven: Callable[[], list[Span]]
 
         # Owner: verify/replica.py
         #: The ranges (offset, length) that a heal or a repair is about to write, or has written and

@@ -22,7 +22,6 @@ from repl.core.model.coverage import ChangeWatch, Cover
 from repl.core.model.damage import Damage, Seen
 from repl.core.model.differences import Differences, Span, blocks_of, overlapping, union
 from repl.core.model.outbox import Op
-from repl.core.model.pins import Trust
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.states import AGREED
@@ -116,6 +115,7 @@ class Verification(Feature):
         )
         self._disputed = Disputed(volume)
         volume.disputed = lambda: self._disputed.blocks(self.results)
+        volume.unproven = lambda: self._disputed.unproven(self.results)
 
     @property
     def is_active(self) -> bool:
@@ -294,7 +294,6 @@ class Verification(Feature):
     def on_opening(self, opening: Opening) -> None:
         self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
         self.digests.on_damage_found(opening.damaged)
-        self._disputed.has_crashed = opening.has_crashed and opening.trust is not Trust.REFUTED
 
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
@@ -648,6 +647,8 @@ class Verification(Feature):
         forgotten = self._forgotten.ranges
         listed = (results.differences, results.damage, forgotten)
         self._note_own_damage()
+        if listed != self._listed:
+            self._disputed.on_listed(results)
         if listed != self._listed or not results.damage:
             self.digests.guard(union(results.damaged, forgotten))
         if listed != self._listed:

@@ -43,6 +43,7 @@ ADDED = {
     16: ["facts.lineage.overwrite_id"],
     17: ["facts.condemned"],
     18: ["facts.has_overflowed"],
+    19: ["facts.has_bare_damage"],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
 MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7} | dict.fromkeys(range(7, formats.FORMAT_VERSION), 9)

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from repl.core.model.differences import RANGES_MAX
 from repl.core.model.record import VolumeRecord
+from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.disk.replica.metadata.commit import read_body
 from repl.disk.replica.metadata.file import open_for_reading, open_locked
 from repl.disk.replica.metadata.format import TABLED_ID, UNCOVERED_ID, Layout
@@ -25,16 +27,19 @@ from tests.e2e.verify.test_damage import (
     block_at,
     block_of,
     named,
+    read,
     start_covered,
     switch,
+    wait_cold,
     wait_covered,
     write,
 )
-from tests.e2e.verify.test_verify import damage, verify
+from tests.e2e.verify.test_verify import REPAIR, damage, verify
 from tests.support import libnbd
-from tests.support.daemon import MIB, Node, VolumeSpec, process_group_members, wait_for
+from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
+from tests.support.released import RELEASE_0_5, released_tree
 
 pytestmark = pytest.mark.slow
 
@@ -535,9 +540,13 @@ def crash_in_a_write_that_only_alpha_gets(pair: Pair) -> None:
         pair.alpha.kill()
 
 
+@pytest.mark.parametrize("is_beta_older", [False, True])
 @pytest.mark.parametrize("damaged_on", ["alpha", "beta"])
-def test_a_heal_keeps_an_interrupted_write_that_a_client_has_read(damaged_on: str) -> None:
+def test_a_heal_keeps_an_interrupted_write_that_a_client_has_read(
+    damaged_on: str, is_beta_older: bool
+) -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.beta.root = released_tree(RELEASE_0_5) if is_beta_older else ROOT
         start_covered(pair)
         damage(getattr(pair, damaged_on), AT)
         verify(pair.alpha, exit_status=10)
@@ -547,3 +556,135 @@ def test_a_heal_keeps_an_interrupted_write_that_a_client_has_read(damaged_on: st
         pair.wait_in_sync()
         pair.alpha.ctl("verify", "r0", "--heal")
         assert block_on(pair.alpha) == NEW
+
+
+def test_a_restart_before_the_recovery_does_not_let_a_heal_undo_an_interrupted_write() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        crash_in_a_write_that_only_alpha_gets(pair)
+        pair.beta.kill()
+        pair.alpha.start()
+        pair.alpha.wait_open()
+        pair.alpha.stop()
+        pair.start_in_sync(primary=pair.alpha)
+        pair.beta.stop()
+        assert block_on(pair.alpha) == NEW
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.alpha.ctl("verify", "r0", "--heal")
+        assert block_on(pair.alpha) == NEW
+
+
+def test_a_recovery_does_not_copy_damage_that_has_lost_its_digest_under_release_0_5() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.alpha.root = released_tree(RELEASE_0_5)
+        start_covered(pair)
+        damage(pair.alpha, AT)
+        verify(pair.alpha, exit_status=10)
+        restart_alpha_alone_after(pair, remove_digest_file)
+        pair.alpha.stop()
+        pair.alpha.root = ROOT
+        pair.start_in_sync(primary=pair.alpha)
+        write(pair.alpha, AT + BLOCK, NEW)
+        pair.beta.freeze()
+        pair.alpha.kill()
+        pair.beta.kill()
+        pair.alpha.start()
+        pair.alpha.wait_open()
+        pair.alpha.promote("r0", "--peer-dead", "beta")
+        pair.beta.start()
+        pair.wait_in_sync()
+        assert block_on(pair.alpha) == block_at(AT)
+
+
+def list_a_joined_range_of_beta(pair: Pair) -> None:
+    """Have so many blocks of beta differ that the intact one at `AT` is listed too."""
+    for index in range(RANGES_MAX + 10):
+        damage(pair.beta, (2 * index + 1) * BLOCK)
+    first = verify(pair.alpha, exit_status=10)["ranges"][0]
+    assert first["offset"] < AT < first["offset"] + first["length"]
+
+
+def test_a_heal_keeps_an_interrupted_write_between_joined_differences() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        write(pair.alpha, 0, random.randbytes(12 * MIB))
+        list_a_joined_range_of_beta(pair)
+        wait_cold(*pair.nodes)
+        with steps.connected(pair.alpha) as handle:
+            pair.beta.freeze()
+            handle.aio_pwrite(NEW, AT)
+            wait_for(lambda: block_of(pair.alpha, AT) == NEW, what="alpha has the write")
+            pair.alpha.kill()
+        assert block_on_alpha_alone(pair) == NEW
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.alpha.ctl("verify", "r0", "--heal", "--length", "1M")
+        assert block_on(pair.alpha) == NEW
+
+
+@pytest.mark.parametrize("primary", ["alpha", "beta"])
+def test_a_repair_does_not_copy_damage_that_is_not_listed(primary: str) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        list_a_joined_range_of_beta(pair)
+        damage(pair.alpha, AT)
+        leader = getattr(pair, primary)
+        if leader is pair.beta:
+            switch(pair, leader)
+        leader.ctl("verify", "r0", *REPAIR, "alpha", "--length", "16K")
+        assert block_on(leader) == block_at(AT)
+
+
+def test_a_repair_does_not_accept_a_loss_that_a_read_has_found_after_its_start() -> None:
+    later = 8 * MIB
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        damage(pair.beta, AT, bytes(64 * BLOCK))
+        verify(pair.alpha, exit_status=10)
+        verify(pair.alpha, *REPAIR, "alpha", "--rate", "32K", "--background")
+        damage(pair.alpha, later, b"one")
+        damage(pair.beta, later, b"two")
+        assert_unreadable(pair.alpha, later)
+        pair.beta.stop()
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.alpha.wait_volume(lambda v: v["verify"]["run"]["state"] != "running", "has no run")
+        assert_unreadable(pair.alpha, later)
+
+
+#: The first frame of a long write from the second sector on ends in the block at this offset.
+CUT = PAYLOAD_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    "spans", [[(CUT, 512), (CUT + 512, BLOCK - 512)], [(512, 2 * CUT)]], ids=["writes", "frames"]
+)
+def test_a_block_stays_readable_if_its_parts_reach_a_target_that_condemns_it(
+    spans: list[tuple[int, int]],
+) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        wait_cold(*pair.nodes)
+        pair.beta.stop()
+        pair.alpha.stop()
+        damage(pair.beta, CUT)
+        pair.beta.start()
+        pair.beta.wait_open()
+        verify(pair.beta, "--alone", exit_status=10)
+        pair.beta.stop()
+        remove_digest_file(pair.beta)
+        pair.alpha.start()
+        pair.alpha.promote()
+        steps.write(pair.alpha, (4 * MIB, MIB))
+        pair.alpha.ctl_ok("resync", "r0", "pause")
+        resyncs = len(pair.alpha.events("RESYNC_STARTED"))
+        pair.beta.start()
+        wait_for(lambda: pair.alpha.events("RESYNC_STARTED")[resyncs:], what="the resync starts")
+        written = steps.write(pair.alpha, *spans)[CUT : CUT + BLOCK]
+        pair.alpha.ctl_ok("resync", "r0", "resume")
+        pair.wait_in_sync()
+        pair.alpha.ctl("verify", "r0")
+        assert read(pair.alpha, CUT) == written

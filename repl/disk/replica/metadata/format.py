@@ -31,7 +31,7 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 18
+FORMAT_VERSION = 19
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: A generation's keys that are stored only with another value than this. So a long lineage that
@@ -324,6 +324,8 @@ def _migrate(fields: Any, version: int) -> None:
         record["condemned"] = []
     if version < 18 and isinstance(record := fields.get("facts"), dict):
         record["has_overflowed"] = False
+    if version < 19 and isinstance(record := fields.get("facts"), dict):
+        record["has_bare_damage"] = bool(record.get("guarded"))
     if isinstance(record := fields.get("facts"), dict):
         _add_unused_marks(record.get("lineage"))
 
