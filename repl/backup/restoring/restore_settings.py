@@ -10,6 +10,8 @@ from typing import Any, Final
 from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
+from repl.api.groups import fork_of
+from repl.api.status import read_volume
 from repl.backup.history import carried
 from repl.backup.history.census import Census
 from repl.backup.observer import Observer
@@ -25,6 +27,7 @@ from repl.messages.steps import Advice, Step, Steps
 
 _NO_SECRET: Final = "a backup carries no password, and no argument of a program"
 _FILL_IN: Final = f"write the missing text in place of each {REMOVED}, and run"
+_THIRD_REPLICA: Final = "replicas=3"
 
 Entry = dict[str, Any]
 
@@ -39,19 +42,31 @@ class _Offer:
     lacking: list[Any]
     #: The programs and the schedule, as words. Each group is enabled whole or not at all.
     groups: list[list[str]]
+    #: The results of `fork_of` and of `_chosen_settings` at the end of its restore.
+    fork: str
+    settings: dict[str, Any]
 
     @property
     def words(self) -> list[str]:
-        services = [_start_word(self.present, self.lacking)] if self.lacking else []
-        return services + [word for group in self.groups for word in group]
+        return _active_words(self.present, self.lacking, self.groups)
 
     @property
     def schedule(self) -> list[str]:
         return next((each for each in self.groups if each[0].startswith("backup=")), [])
 
 
+def _active_words(present: list[Any], lacking: list[Any], groups: list[list[str]]) -> list[str]:
+    services = [_start_word(present, lacking)] if lacking else []
+    return services + [word for group in groups for word in group]
+
+
 def _start_word(present: list[Any], added: list[Any]) -> str:
     return carried.word("start", added, "+=" if present else "=")
+
+
+def _chosen_settings(entry: Entry) -> dict[str, Any]:
+    """Return the settings that only an operator changes. A trial or a move can change the rest."""
+    return {k: v for k, v in entry.get("settings", {}).items() if k not in ("start", "prefer")}
 
 
 class SettingsRestore:
@@ -81,6 +96,7 @@ class SettingsRestore:
         if backup is None or "settings" not in entry:
             return
         volume.entry_id = entry.get("id") or ""
+        fork = self._fork_of(volume)
         if not backup.position:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
         volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
@@ -98,7 +114,52 @@ class SettingsRestore:
                 self._set(volume, [carried.word(key, value)])
         present = enabling.services_in(entry["settings"])
         services = enabling.lacking(enabling.services_in(backup.settings), present)
-        self._offers.append(_Offer(volume, present, services, carried.active_groups(lacking)))
+        settings = _chosen_settings(self._entry_of(volume))
+        groups = carried.active_groups(lacking)
+        self._offers.append(_Offer(volume, present, services, groups, fork, settings))
+
+    def _entry_of(self, volume: VolumeRestore) -> Entry:
+        """Return the volume's present entry, or {} if it no longer has its name."""
+        listed = orders.request(self._client, commands.ClusterList())["volumes"]
+        named = (each for each in listed if each["name"] == volume.name)
+        return next((each for each in named if each["id"] == volume.entry_id), {})
+
+    def _fork_of(self, volume: VolumeRestore) -> str:
+        """Return the result of `fork_of`, or "" if no node tells it."""
+        try:
+            return fork_of(read_volume(self._client.volume(volume.name)))
+        except DaemonUnreachable:
+            raise
+        except ReplError:
+            return ""
+
+    def _why_outdated(self, offer: _Offer) -> str:
+        """Return why an offer no longer fits its volume or one that it mounts, or ""."""
+        assert offer.volume.backup is not None
+        names = [offer.volume.name, *carried.mounted(offer.volume.backup.settings)]
+        for each in self._offers:
+            name = each.volume.name
+            if name in names and not self._entry_of(each.volume):
+                return f"the restored {name} was renamed or deleted while the command ran"
+            if name in names and self._fork_of(each.volume) != each.fork:
+                return f"the data of {name} may have been replaced while the command ran"
+        entry = self._entry_of(offer.volume)
+        services = enabling.services_in(entry.get("settings", {}))
+        if (services, _chosen_settings(entry)) != (offer.present, offer.settings):
+            return "its settings were changed while the command ran"
+        return ""
+
+    def _withdraw(self, offer: _Offer) -> bool:
+        """Give a volume nothing more if its offer is outdated. Return whether that is so."""
+        volume = offer.volume
+        third = [_THIRD_REPLICA] if volume in self._lacking_third else []
+        if not (words := offer.words + third) or not (why := self._why_outdated(offer)):
+            return False
+        if third:
+            self._lacking_third.remove(volume)
+        advice = f"only if you know that they still fit the volumes and their data, {_to_run(volume, words)}"
+        _fail(volume, words, _lack(volume, "settings of its backup", why, advice))
+        return True
 
     def _give_pvc(self, volume: VolumeRestore, pvc: str) -> bool:
         """Record the claim. It follows the data, so that no pod is given a blank volume."""
@@ -159,6 +220,9 @@ class SettingsRestore:
                 restores = instants.steps_to_fit(self._store, each.volume, volumes)
                 _leave_apart(each.volume, each.words, why, restores)
                 continue
+            # The other volumes and the prompt can take hours, in which an operator may step in.
+            if self._withdraw(each):
+                continue
             held_back = self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
                 if group != held_back:
@@ -170,7 +234,7 @@ class SettingsRestore:
 
     def add_third_replicas(self) -> None:
         """Give a third replica to each volume whose backup had one, or say why that is refused."""
-        words = ["replicas=3"]
+        words = [_THIRD_REPLICA]
         for volume in self._lacking_third:
             if error := self._refusal(volume, words):
                 _fail(volume, words, _refused(volume, "its third replica", words, error))
@@ -266,7 +330,7 @@ def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     services = enabling.lacking(enabling.services_in(backup.settings), present)
     lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
     words = [carried.word(key, value) for key, value in carried.plain(lacking).items()]
-    words += _Offer(volume, present, services, carried.active_groups(lacking)).words
+    words += _active_words(present, services, carried.active_groups(lacking))
     volume.off += words
     volume.declined += words
 

@@ -19,6 +19,8 @@ COMMANDS = [
     ("volume", "adopt", "r0", "--lose-data"),
     ("volume", "grow", "r0", "100G", "--overwrite=beta"),
     ("attach", "r0", "--take-over"),
+    ("mount", "r0", "/srv/r0", "--take-over"),
+    ("guest", "take-over", "r0"),
     ("move", "r0", "--from=alpha"),
     ("set", "r0", "snapshot_size=0", "--confirm="),
 ]
@@ -49,6 +51,11 @@ def answer(daemon, replctl, monkeypatch):
     monkeypatch.setattr("repl.backup.history.choosing.named", lambda *_: mock.Mock(size_bytes=1))
     monkeypatch.setattr("repl.backup.restoring.apply.Target.of", mock.Mock(side_effect=Started))
     monkeypatch.setattr("repl.attach.operations.attach", mock.Mock(side_effect=Started))
+    monkeypatch.setattr("repl.attach.operations.attachments", mock.Mock())
+    monkeypatch.setattr("repl.attach.operations.mount", mock.Mock(side_effect=Started))
+    monkeypatch.setattr("repl.libvirt.virsh.find_guest", mock.Mock())
+    disks = mock.Mock(volumes=lambda: ["r0"], take_over=mock.Mock(side_effect=Started))
+    monkeypatch.setattr("repl.cli.commands.guest._disks_with_volumes", lambda *_: disks)
 
     def run(words, before, after):
         def type_name():
@@ -96,10 +103,13 @@ def test_data_that_was_restored_during_the_prompt_is_not_replaced(answer, words)
     assert not answer(words, {"line": line}, {"line": line, "overwrite_id": "2"})
 
 
-def test_a_node_that_got_the_volume_during_the_prompt_keeps_it(answer):
+@pytest.mark.parametrize(
+    "words", ["attach r0 --take-over", "mount r0 /srv/r0 --take-over", "guest take-over r0"]
+)
+def test_a_node_that_got_the_volume_during_the_prompt_keeps_it(answer, words):
     before = {"holder": {"node": "beta", "number": 1}}
     after = {"holder": {"node": "gamma", "number": 2}}
-    assert not answer(("attach", "r0", "--take-over"), before, after)
+    assert not answer(words.split(), before, after)
 
 
 def test_a_replica_that_was_primary_during_the_prompt_is_not_discarded(answer):

@@ -97,6 +97,16 @@ def test_a_repair_copies_no_damage_that_was_found_meanwhile(small_pair, answer_l
     assert test_damage.read(alpha, later) == test_damage.block_at(later)
 
 
+def end_undo(node):
+    """Restart a node without space for undo versions."""
+    node.volumes = tuple(
+        replace(each, options=(*each.options, "undo_size = 0")) for each in node.volumes
+    )
+    node.write_config()
+    node.stop()
+    node.start()
+
+
 @pytest.mark.parametrize(
     "words", ["verify r0 --repair --from=alpha", "resync r0 --full --from=alpha"]
 )
@@ -107,15 +117,25 @@ def test_nothing_is_overwritten_without_the_promised_undo(small_pair, answer_lat
     test_damage.named(alpha)
 
     def meanwhile():
-        beta.volumes = tuple(
-            replace(each, options=(*each.options, "undo_size = 0")) for each in beta.volumes
-        )
-        beta.write_config()
-        beta.stop()
-        beta.start()
+        end_undo(beta)
         small_pair.wait_in_sync()
 
     assert answer_late(beta, words.split(), "r0", meanwhile) == NotConfirmed.exit_status
+
+
+def test_no_resolution_lacks_the_promised_undo(answer_late, ledger):
+    with Pair.make(counted=True) as pair:
+        beta = pair.beta
+        pair.start_in_sync(primary=pair.alpha)
+        split.write_apart(pair, pair.wire, ledger)
+        split.demote(beta)
+
+        def meanwhile():
+            end_undo(beta)
+            split.wait_split(pair)
+
+        words = ["splitbrain", "resolve", "r0", "--keep=alpha"]
+        assert answer_late(beta, words, "r0", meanwhile) == NotConfirmed.exit_status
 
 
 def test_a_later_split_brain_is_not_resolved(answer_late, ledger):

@@ -1,0 +1,97 @@
+"""A restored volume changes before `restore --all` enables its services and its schedule."""
+
+import os
+
+import pytest
+
+from repl.backup.store.directory import Directory
+from repl.cli.main import main
+from tests.backup.scene import back_up_together, new_store
+from tests.e2e.cluster.test_backups_of_three import cluster
+from tests.e2e.cluster.test_restore_sets import image
+from tests.support.attached import own_mounts
+from tests.support.immutable import make_removable
+from tests.support.listing import ctl, listed
+
+pytestmark = pytest.mark.slow
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
+
+
+@pytest.fixture
+def agree_late(monkeypatch):
+    """Return what runs `restore --all`, and answers its question after `meanwhile`."""
+
+    def run(node, meanwhile):
+        def agree(*_arguments):
+            meanwhile()
+            return True
+
+        monkeypatch.setattr("repl.cli.commands.restore_all._agrees", agree)
+        return main(["--socket", str(node.control), "backup", "restore", "--all", "far"])
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("command", "kept"),
+    [
+        ("set data backup.store=far backup.every=1h backup.keep.last=50", 50),
+        ("move data --from=alpha", 1),
+    ],
+    ids=["set", "move"],
+)
+def test_the_backups_retention_replaces_no_later_one(tmp_path, agree_late, command, kept):
+    store = new_store(Directory(tmp_path / "store"), None)
+    schedule = {"store": "far", "every": "1h", "keep": {"last": 1}}
+    back_up_together(store, settings={"backup": schedule}, data=image("a"), wal=image("b"))
+    with cluster(tmp_path / "store") as nodes:
+        alpha = nodes["alpha"]
+        agree_late(alpha, lambda: ctl(alpha, *command.split()))
+        assert listed(alpha, "data")["settings"]["backup"]["keep"] == {"last": kept}
+
+
+def back_up_service(node, folder):
+    """Make two sets of `data` and `wal`, whose files say "older" and "newer". Return the first."""
+    ctl(node, "create", "wal", "32MiB", "--mkfs=ext4", "--nodes=alpha,beta")
+    ctl(node, "create", "data", "32MiB", "--mkfs=ext4", "--nodes=alpha,beta")
+    wal = f'start+={{ service = "mount:{folder}/wal", volume = "wal" }}'
+    ctl(node, "set", "data", f"start=mount:{folder}/data", wal)
+    for text in ("older", "newer"):
+        for name in ("data", "wal"):
+            (folder / name / "file").write_text(text)
+        ctl(node, "backup", "create", "data,wal", "far")
+    ctl(node, "set", "data", "start=")
+    backups = ctl(node, "backup", "list", "far")["backups"]
+    return min(each["id"] for each in backups if each["volume"] == "wal")
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("commands", "mounted"),
+    [
+        ([], ["newer", "newer"]),
+        (["backup restore far {older} --volume=wal --confirm=wal"], []),
+        (["rename wal aside", "create wal 32MiB --mkfs=ext4 --nodes=alpha,beta"], []),
+    ],
+    ids=["unchanged", "restored", "renamed"],
+)
+def test_a_service_starts_only_on_the_data_of_its_set(tmp_path, agree_late, commands, mounted):
+    store, places = tmp_path / "store", [tmp_path / "data", tmp_path / "wal"]
+    with own_mounts():
+        with cluster(store, 2) as nodes:
+            older = back_up_service(nodes["alpha"], tmp_path)
+            make_removable(tmp_path)
+        with cluster(store, 2) as nodes:
+            alpha = nodes["alpha"]
+
+            def meanwhile():
+                for each in commands:
+                    ctl(alpha, *each.format(older=older).split())
+
+            try:
+                agree_late(alpha, meanwhile)
+                files = [each / "file" for each in places if each.is_mount()]
+                assert [each.exists() and each.read_text() for each in files] == mounted
+            finally:
+                ctl(alpha, "set", "data", "start=")
+                make_removable(tmp_path)
