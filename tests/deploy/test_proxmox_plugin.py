@@ -181,6 +181,17 @@ def test_a_clone_waits_for_a_replica_that_has_yet_to_hear_of_its_snapshot(storag
     assert storage.on_disk("clone_image", "base-100-disk-0", 101, None) == ["vm-101-disk-0"]
 
 
+def test_a_start_outwaits_the_force_detach_of_an_unused_device(storage, template_daemon, tmp_path):
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    failed = (200, {"open": {"a": "/dev/loop3"}})
+    (tmp_path / "attached/a").mkdir(parents=True)
+    template_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+    template_daemon.on("GET", "/v1/volumes/a", (200, {}))
+    template_daemon.on("POST", "/v1/failed-devices", failed, (200, {"open": {}}))
+    template_daemon.on("POST", "/v1/volumes/a/acquire", (200, {}))
+    assert storage.activate("vm-100-disk-0").name == "a"
+
+
 @pytest.fixture
 def unsynced_daemon(tmp_path):
     """A daemon that takes a snapshot of guest 100's disk, although its sync has not finished."""
@@ -189,6 +200,8 @@ def unsynced_daemon(tmp_path):
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
         daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"doubt": "its sync is slow"}))
         daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
+        daemon.on("GET", "/v1/volumes/a", (200, {"holder": {"node": "alpha", "number": 1}}))
+        daemon.on("POST", "/v1/failed-devices", (200, {"open": {}}))
         yield daemon
 
 

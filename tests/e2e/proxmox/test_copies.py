@@ -13,9 +13,18 @@ from types import SimpleNamespace
 import pytest
 
 from repl.attach.drivers.loop_device import binding_of, set_autoclear
-from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder
+from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder, Phase
 from repl.node.supervisor.attachment_status import device_record
-from tests.e2e.proxmox.scene import end_hold, import_disk, opened, read, running_site, write
+from tests.e2e.proxmox.scene import (
+    end_hold,
+    import_disk,
+    opened,
+    paused_at,
+    read,
+    refusal,
+    running_site,
+    write,
+)
 from tests.support.daemon import MIB, wait_for
 from tests.support.proxmox import PluginError, TaskEnded
 
@@ -229,6 +238,61 @@ def test_the_cleanup_of_such_a_disk_does_not_disturb_the_hibernation(site, alpha
         alpha.deactivate(unflushed.disk)
     site.proxmox.guests[unflushed.guest].update(node="beta", lock="suspended")
     assert site.storage("beta").activate(unflushed.disk).read_bytes() == DATA
+
+
+def test_a_hibernation_fails_if_such_a_device_is_replaced_before_it_is_watched(
+    site, alpha, unflushed, tmp_path
+):
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    creation = ("alloc_image", unflushed.guest, "raw", unflushed.ram, 4096)
+    steps = [str(fifo), ["activate_volume", alpha.name, alpha.config, unflushed.ram], "return"]
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(alpha.on_storage, *creation, then=steps)
+        with paused_at(fifo):
+            fail_device(site, unflushed.disk)
+            site.nodes["alpha"].ctl_ok("attach", unflushed.disk, "--no-partitions", "--hold")
+        assert refusal(task.result).code == "HOLD_LOST"
+
+
+def end_monitor(site, disk):
+    """Send SIGTERM to the monitor. Its device loses its link, and works until it is closed."""
+    attachment = attachment_of(site, disk)
+    attachment.load().guardian.signal(signal.SIGTERM)
+    wait_for(lambda: attachment.load().phase is Phase.ENDING)
+
+
+def force_detach(site, disk):
+    site.nodes["alpha"].ctl_ok("detach", disk, "--force")
+
+
+@pytest.mark.parametrize("fault", [end_monitor, force_detach, end_hold])
+def test_no_snapshot_lacks_writes_that_qemu_never_flushes(site, alpha, unflushed, fault):
+    fault(site, unflushed.disk)
+    unflushed.drive.seek(0)
+    unflushed.drive.write(b"acknowledged")
+    error = refusal(alpha.on_disk, "volume_snapshot", unflushed.disk, "monday")
+    assert error.code == "SNAPSHOT_FAILED"
+    assert site.snapshots(unflushed.disk) == []
+
+
+def test_otherwise_a_snapshot_has_those_writes(alpha, unflushed):
+    alpha.on_disk("volume_snapshot", unflushed.disk, "monday")
+    assert alpha.activate(unflushed.disk, "monday").read_bytes() == DATA
+
+
+def test_a_guest_cannot_hibernate_if_a_device_that_waits_for_its_close_has_no_hold(
+    site, alpha, unflushed
+):
+    end_monitor(site, unflushed.disk)
+    monitor = attachment_of(site, unflushed.disk).load().guardian
+    monitor.signal(signal.SIGSTOP)
+    try:
+        end_hold(site, unflushed.disk)
+        error = refusal(alpha.alloc, unflushed.guest, name=unflushed.ram)
+    finally:
+        monitor.signal(signal.SIGCONT)
+    assert error.code == "HOLD_LOST"
 
 
 def move_live_in_vain(site, storage, drives):

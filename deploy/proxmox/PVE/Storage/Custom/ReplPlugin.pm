@@ -372,21 +372,25 @@ sub disks_of_guest ($daemon, $vmid) {
 
 # From its saved memory, a guest with a failed device would go on with a working one.
 sub require_not_lost ($daemon, @disks) {
-
-    # In the opposite order, a device could fail between the two questions.
-    my $lost = first { is_about_to_fail($daemon, $_) } @disks;
-    my $failed = $daemon->post('failed-devices')->{open};
-    $lost //= first { $failed->{ $_->{name} } } @disks;
-    return if !$lost;
+    my $lost = first_lost($daemon, @disks) or return;
     my $what = "The guest's memory cannot be saved.";
     my $why = "this node has lost $lost->{volname}, which may lack writes that the guest has made";
     return fail('HOLD_LOST', $what, $why, 'stop the guest, and start it again');
 }
 
+# Return one of these disks whose device on this node has failed, or is about to.
+sub first_lost ($daemon, @disks) {
+
+    # In the opposite order, a device could fail between the two questions.
+    my $lost = first { is_about_to_fail($daemon, $_) } @disks;
+    my $failed = $daemon->post('failed-devices')->{open};
+    return $lost // first { $failed->{ $_->{name} } } @disks;
+}
+
 # Return whether this node has a device of the disk, but no longer its hold.
 sub is_about_to_fail ($daemon, $disk) {
     my $volume = volume_of($disk);
-    return 0 if !$daemon->is_attached($volume);
+    return 0 if !$daemon->has_device($volume);
     return patiently($SETTLE_WAIT_S, \@UNSETTLED, sub { !(holds($daemon, $volume))[0] });
 }
 
@@ -760,12 +764,15 @@ sub watch_new_disk ($scfg, $disk, $is_mapped) {
 
 # QEMU does not notice if such a disk loses writes, and the guest would resume without them.
 sub watch_unflushed_disks ($daemon, $ram) {
-    for my $disk (grep { unsafe_writer_of($_) } disks_of_guest($daemon, $ram->{vmid})) {
+    my @disks = grep { unsafe_writer_of($_) } disks_of_guest($daemon, $ram->{vmid}) or return;
+    for my $disk (@disks) {
         my $volume = volume_of($disk);
         pin($daemon, $volume, $volume);
         watch_with_ram($ram->{volid}, $disk->{volid}, $daemon->device_path($volume));
     }
-    return;
+
+    # A new device may have taken the place of the guest's, and its sync would prove nothing.
+    return require_not_lost($daemon, @disks);
 }
 
 # While this process runs, no other task's deactivation removes the device of VOL or VOL@SNAPSHOT.
@@ -1080,21 +1087,29 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
-    my $unsafe_drive = $daemon->is_attached($volume) && unsafe_writer_of($disk);
+    my $has_device = $daemon->has_device($volume);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
     # The RAM may be on any storage, and the disk may have been lost at any time until now.
     my $check = sub {
         require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
-        refuse_unsynced($volname, $unsafe_drive, $doubt) if $unsafe_drive && $doubt;
+        require_synced($daemon, $disk, $has_device && $doubt);
     };
     eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
     return;
 }
 
-# With that mode, only the daemon's sync brings the guest's flushed writes into the snapshot.
-sub refuse_unsynced ($volname, $unsafe_drive, $doubt) {
-    my $what = "The snapshot of $volname would lack writes that the guest has flushed.";
+# With cache=unsafe, only the daemon's sync brings the guest's flushed writes into the snapshot.
+sub require_synced ($daemon, $disk, $doubt) {
+    my $unsafe_drive = unsafe_writer_of($disk) or return;
+    my $what = "The snapshot of $disk->{volname} would lack writes that the guest has flushed.";
+
+    # The daemon finds nothing to sync then, but the guest goes on writing into the page cache.
+    if (first_lost($daemon, $disk)) {
+        my $why = "$unsafe_drive has cache=unsafe, and its device has failed";
+        fail('SNAPSHOT_FAILED', $what, $why, 'stop the guest, and repeat the task');
+    }
+    return if !$doubt;
     my $why = "$unsafe_drive has cache=unsafe, and $doubt";
     return fail('SNAPSHOT_FAILED', $what, $why, 'repeat the task, or stop the guest first');
 }

@@ -109,6 +109,13 @@ sub is_attached ($self, $name) {
     return text_of($self->records_path($name) . '/record.json') =~ /"phase": "attached"/ ? 1 : 0;
 }
 
+# Return whether a guest may have a device of the volume. One that waits for its last close, as
+# after a SIGTERM to its monitor, is no longer attached, but still works.
+sub has_device ($self, $volume) {
+    my $record_path = $self->records_path($volume) . '/record.json';
+    return -l $self->device_path($volume) || -e $record_path ? 1 : 0;
+}
+
 # Have an attached volume's device stay until its monitor detaches it. Proxmox's `umount -d` would
 # free a loop device, whose number could pass to another disk before the monitor removes the link.
 sub keep_device ($self, $volume) {
