@@ -157,7 +157,8 @@ class SettingsRestore:
             return False
         if third:
             self._lacking_third.remove(volume)
-        advice = f"only if you know that they still fit the volumes and their data, {_to_run(volume, words)}"
+        condition = "only if you know that they still fit the volumes and their data"
+        advice = f"{condition}, {_to_run(volume, words)}"
         _fail(volume, words, _lack(volume, "settings of its backup", why, advice))
         return True
 
