@@ -2,10 +2,12 @@
 
 Both replicas hash large units while client writes go on. Equal digests settle a unit: a write in
 flight can make equal replicas look different, but it hides only a difference that it overwrites.
-Every other unit is a suspect, and `Pieces` compares it exactly. A repair visits only the ranges
-that are known to differ. A unit that differs from its stored digests is a suspect too. The
-replicas store the digests of a unit in which they agree. `Trio` presents the two receivers of three
-replicas as one peer.
+Every other unit is a suspect, and `Pieces` compares it exactly. A unit that differs from its stored
+digests is a suspect too. The replicas store the digests of a unit in which they agree. `Trio`
+presents the two receivers of three replicas as one peer.
+
+A repair visits only the ranges that are known to differ. But a replica with a full set of condemned
+ranges may condemn the good blocks between them, so a repair of that much damage verifies the gaps.
 
 Chunks end in any order, but are reported in ascending order, so that one cursor describes the run.
 """
@@ -16,10 +18,19 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import Protocol
 
+from repl.core.model import condemned
 from repl.core.model.damage import Seen
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind, overlapping
+from repl.core.model.differences import (
+    BLOCK_BYTES,
+    Difference,
+    Differences,
+    Span,
+    first_behind,
+    overlapping,
+)
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
 from repl.core.model.verify_jobs import READS_MAX, VerifyResult
 from repl.core.model.verify_results import VerifyRun
@@ -40,6 +51,8 @@ UNIT_BYTES = UNIT_BYTES_MAX
 CHUNK_UNITS = 4
 #: The pieces that are checked at once.
 CHECKS_MAX = 4
+#: With so many ranges of damage, the splits in those pieces can fill the set of condemned ranges.
+CROWDED_RANGES = condemned.RANGES_MAX - CHECKS_MAX * pieces.PIECE_BYTES // BLOCK_BYTES // 2
 #: The chunks that may wait for an earlier one.
 CHUNKS_MAX = 16
 #: While clients make requests, one unit is read at a time, and the node's budget sets the rest that
@@ -110,6 +123,11 @@ class Sweep:
         self._run = run
         self._aim = Aim(run.source_id, run.heals)
         self._only = only
+        #: The parts of `_only` that a repair merely verifies.
+        self._gaps: Differences = ()
+        if only and run.source_id and self._is_crowded():
+            self._gaps = _gaps_between(only)
+            self._only = tuple(sorted([*only, *self._gaps]))
         self._background = background
         self._listener = listener
         self._position = run.cursor
@@ -125,6 +143,14 @@ class Sweep:
         #: Whether clients made a request between the ends of the last two reads.
         self._has_clients = background is not None
         self._is_resting = self._is_ending = False
+
+    def _is_crowded(self) -> bool:
+        replica = self._replicas.replica
+        lists = [replica.state.damaged, *(each.ranges for each in replica.results().damage)]
+        return max(map(len, lists)) >= CROWDED_RANGES
+
+    def _aim_at(self, offset: int) -> Aim:
+        return Aim() if overlapping(self._gaps, offset, offset + 1) else self._aim
 
     def start(self, *, has_known_ranges: bool) -> None:
         """Begin the pass."""
@@ -152,12 +178,14 @@ class Sweep:
         """Report the chunks that are done, and start as much work as the limits allow."""
         while not self.is_over and self._chunks and not self._chunks[0].pending:
             self._listener.on_compared(self._chunks.popleft().seen)
-        while self._may_start(self._checks, CHECKS_MAX) and self._suspects:
+        # Pieces that end out of order would split a condemned range, and so close a gap.
+        checks_max = 1 if self._gaps else CHECKS_MAX
+        while self._may_start(self._checks, checks_max) and self._suspects:
             chunk, span = self._suspects.popleft()
             self._checks += 1
             self._requests_before = self._client_requests()
             then = partial(self._on_checked, chunk, span[0], self._volume.now)
-            self.checks.check(span, self._aim, then)
+            self.checks.check(span, self._aim_at(span[0]), then)
         while self._may_start(self._reads, READS_MAX) and not self._suspects:
             if len(self._chunks) >= CHUNKS_MAX or (span_to_read := self._next()) is None:
                 break
@@ -295,7 +323,9 @@ class Sweep:
         chunk.pending -= 1
         budget, now_s = self._volume.budget, self._volume.now
         budget.on_work(now_s)
-        if not self._is_resting and not self._run.source_id:
+        if self._aim_at(chunk.seen.start).source_id:
+            self._has_clients = False
+        elif not self._is_resting:
             seen, self._requests_seen = self._requests_seen, self._client_requests()
             self._has_clients = seen != self._requests_seen or budget.has_clients(now_s)
         if self._has_clients and not self._is_resting:
@@ -317,3 +347,8 @@ class Sweep:
         self._is_resting = False
         if not self.is_over and self._replicas.check_term():
             self.advance()
+
+
+def _gaps_between(ranges: Differences) -> Differences:
+    edges = ((first.end, second.start) for first, second in pairwise(ranges))
+    return tuple([Difference(start, end, end - start) for start, end in edges if start < end])

@@ -81,6 +81,30 @@ def test_a_heal_releases_the_good_blocks_between_the_damaged_ones() -> None:
         assert bytes(read(pair.alpha, 0, len(DATA))) == DATA
 
 
+@pytest.mark.parametrize("leader", ["alpha", "beta"])
+def test_a_repair_from_the_peer_leaves_no_good_block_condemned(leader: str) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        lose_the_digests_of_much_damage(pair)
+        pair.beta.start()
+        pair.wait_in_sync()
+        if leader == "beta":
+            switch(pair, pair.beta)
+        verify(pair.beta, *REPAIR, "beta")
+        if leader == "beta":
+            switch(pair, pair.alpha)
+        pair.beta.stop()
+        assert bytes(read(pair.alpha, 0, len(DATA))) == DATA
+
+
+def test_a_repair_of_much_damage_copies_nothing_between_the_listed_ranges() -> None:
+    at = DAMAGED[-2] + BLOCK
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        list_much_damage(pair, pair.alpha)
+        damage(pair.beta, at)
+        verify(pair.alpha, *REPAIR, "beta", exit_status=10)
+        assert block_of(pair.alpha, at) == block_at(at)
+
+
 def test_a_full_set_does_not_condemn_the_writes_between_its_ranges() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
         lose_the_digests_of_much_damage(pair)
