@@ -81,6 +81,8 @@ class Checker:
         self._tolerated: dict[int, set[bytes]] = {}
         #: The blocks that a resync's source has found damaged, and that it may leave out.
         self._left_out: defaultdict[str, set[int]] = defaultdict(set)
+        #: The first and last blocks of the rejected writes that `DigestWork` has forced through.
+        self.forced_blocks: set[int] = set()
         #: The blocks that a rollback could not bring back.
         self._unrestored: set[int] = set()
         #: Spared blocks whose replicas differ by a write that need not last. Neither is wrong.

@@ -21,7 +21,7 @@ from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
-from tests.sim.healing.disk import FlawedDisk
+from tests.sim.healing.disk import FlawedDisk, block_of
 from tests.sim.healing.reads import ReadWork
 from tests.sim.jobs import send_fields
 from tests.sim.ledger import Op
@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 FILE_NAME = "r0"
 #: What a node does about digests: its release has none, or its configuration says no.
 KEEPS, OLDER, OFF = "keeps", "older", "off"
+
+
+def _has_any(blocks: set[int], span: Span) -> bool:
+    return block_of(span[0]) in blocks or block_of(sum(span) - 1) in blocks
 
 
 class DigestWork:
@@ -89,10 +93,28 @@ class DigestWork:
         port._feed = partial(self._fed, partial(type(port)._feed, port))
         port.has_bad_sector = lambda op: bool(self.disk.bad_in(op.offset, op.length))
         if self.has_gateway:
-            # The history of forwarded requests knows no error.
-            healer = core.parts.writes.heals.healer
-            heal = healer.heal
-            healer.heal = lambda span, then: heal(span, lambda _verdict: then(Verdict.PROCEED))
+            self._force_rejected_writes()
+
+    def _force_rejected_writes(self) -> None:
+        """Carry out a write that the core rejects: the history of forwarded ones knows no error.
+
+        No real primary sends such a write, so the receivers must not refuse it either.
+        """
+        core, forced = self._node.core, self.checker.forced_blocks
+        healer = core.parts.writes.heals.healer
+        heal, condemned_parts = healer.heal, core.coverage.condemned_parts
+
+        def on_healed(span: Span, then: Callable[[Verdict], None], verdict: Verdict) -> None:
+            if verdict is Verdict.REJECT:
+                forced.update((block_of(span[0]), block_of(sum(span) - 1)))
+            then(Verdict.PROCEED)
+
+        def refused_parts(offset: int, length: int) -> list[Span]:
+            parts = condemned_parts(offset, length)
+            return [each for each in parts if not _has_any(forced, each)]
+
+        healer.heal = lambda span, then: heal(span, partial(on_healed, span, then))
+        core.coverage.condemned_parts = refused_parts
 
     def remove_file(self) -> None:
         """Remove the digest file of a node that is down."""
