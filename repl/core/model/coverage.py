@@ -205,6 +205,8 @@ class Coverage:
 
     def uncondemned_damage(self, offset: int, length: int) -> list[Span]:
         """Return the whole blocks of a range whose listed damage only their digests prove."""
+        if not self.is_on:
+            return []  # it is an unreadable sector, and no write would release its block
         start, end = whole_blocks(offset, length, self.uncovered.size_bytes)
         listed = spans_within(self.damaged, start, max(0, end - start))
         # A block that is still listed, but uncovered, may have been overwritten since.
@@ -317,10 +319,16 @@ class Coverage:
             self.damaged = revise(self.damaged, offset, end, spans_of(offset, length, doubted), 0)
 
     def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
-        """Add the condemned blocks to the bits of a resync's comparison. A copy releases them."""
+        """Add the condemned blocks to the bits of a resync's comparison.
+
+        Even an equal block needs the copy, which releases it and drops the lost content's digest.
+        """
         shift = self.uncovered.block_shift
         bits = int.from_bytes(different, "little")
-        for start, size in self.condemned.within(offset, length):
+        spans = self.condemned.within(offset, length)
+        if self.condemned.has_overflowed:
+            spans += spans_within(self.damaged, offset, length)
+        for start, size in spans:
             first = (start - offset) >> shift
             last = (start + size - 1 - offset) >> shift
             bits |= (2 << last) - (1 << first)

@@ -553,12 +553,8 @@ class Receiver:
             # The source may lose what it sends or compares, until the end of the resync.
             peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):
-            coverage = self._volume.coverage
             if kind is Type.ZERO:
-                coverage.on_hole_zeroed(offset, length)
-            elif self._releases_early(kind):
-                # The source has the data. If this replica has the same, no write follows.
-                coverage.release_for_change(offset, length)
+                self._volume.coverage.on_hole_zeroed(offset, length)
             self._queue(job)
             return
         self._log_for_extra(seq, offset, length)
@@ -688,9 +684,7 @@ class Receiver:
         """Give a frame to the data path, and return True. Hold it if the gate or a pin must."""
         kind, seq, offset, length, payload = job.kind, job.seq, job.offset, job.length, job.payload
         condemned = self._volume.coverage.condemned
-        # A DIGEST changes nothing, but the snapshots must save the blocks that it releases.
-        needs_save = kind is not Type.DIGEST or condemned.is_releasing(offset, length)
-        if needs_save and self._volume.gate.is_on and not self._passes_gate(job):
+        if kind is not Type.DIGEST and self._volume.gate.is_on and not self._passes_gate(job):
             return False
         if condemned.recorded and self._releases_early(kind):
             condemned.record_release(offset, length)

@@ -263,7 +263,7 @@ class LocalReplica:
             else:
                 then(DECLINED)
 
-        if damaged and coverage.is_on:
+        if damaged:
             coverage.condemned.keep_for_change(request.spans)
             coverage.condemned.add_for_change(damaged)
             self._volume.commits.request(on_stored)

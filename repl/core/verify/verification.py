@@ -168,7 +168,9 @@ class Verification(Feature):
         """Begin to keep digests, or drop them. Until the first call, the peer sees no support."""
         self.state.knows_digests = True
         # The lost-block rule: without its digest, a listed block would pass for data.
-        are_needed = self._volume.coverage.is_on and bool(self.state.damaged)
+        coverage = self._volume.coverage
+        are_needed = coverage.is_on and bool(self.state.damaged)
+        are_needed |= bool(coverage.condemned.ranges)  # or else no write would release them
         self.digests.configure(is_wanted or are_needed)
 
     def set_read_check(self, mode: ReadCheck) -> None:

@@ -484,3 +484,37 @@ def test_a_full_resync_that_has_only_begun_releases_no_damage() -> None:
         pair.world.compare_all(target)
         pair.until(lambda: not target.core.coverage.listed)
         assert target.core.coverage.condemned.within(AT, BLOCK_BYTES) == LOST
+
+
+def list_a_bad_sector_without_digests(pair: Pair) -> None:
+    """Leave the secondary with a listed bad sector, which no check has mended."""
+    for node in (pair.secondary, pair.primary):
+        node.turn(lambda node=node: node.core.verification.configure_digests(False))
+    pair.checker.spoil(pair.secondary, AT)
+    secondary = pair.secondary
+    secondary.turn(lambda: secondary.core.verification.replica.list_damage(LOST))
+    pair.scenario.run(1.0)
+    assert secondary.core.coverage.guards.ranges
+
+
+def test_a_replica_without_digests_serves_a_listed_block_that_was_overwritten() -> None:
+    with paired() as pair:
+        list_a_bad_sector_without_digests(pair)
+        for write in (PART, (OpKind.WRITE, AT, BLOCK_BYTES)):
+            (op,) = seeds.ask(pair.scenario, [write], 30.0)
+            pair.until(lambda op=op: op.acked and pair.world.established())
+        assert not pair.secondary.core.coverage.condemned.ranges
+
+
+def test_a_write_releases_a_block_that_a_replica_without_digests_has_on_record() -> None:
+    with paired() as pair:
+        secondary = pair.secondary
+        work_of(secondary).mode = OFF
+        secondary.turn(lambda: secondary.core.verification.configure_digests(False))
+        pair.checker.plant(secondary, AT, 1)
+        secondary.turn(lambda: secondary.core.coverage.condemned.add_all(LOST))
+        pair.lose_secondary()
+        secondary.start()
+        pair.until(pair.world.established)
+        (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        assert op.acked and not secondary.core.coverage.condemned.ranges

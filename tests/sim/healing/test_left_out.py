@@ -152,3 +152,22 @@ def test_a_write_of_the_lost_block_itself_is_accepted_although_it_shares_its_bit
         leave_out_a_block(pair)
         (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
         assert op.acked
+
+
+def zero_the_block(pair: Pair) -> None:
+    (op,) = seeds.ask(pair.scenario, [(OpKind.ZERO, AT, BLOCK_BYTES)], 30.0)
+    pair.until(lambda: op.acked)
+
+
+def test_a_lost_block_is_served_once_a_client_has_written_the_targets_older_content() -> None:
+    with paired() as pair:
+        zero_the_block(pair)
+        leave_out_a_block(pair)
+        pair.lose_secondary()
+        zero_the_block(pair)
+        pair.write(AT - BLOCK_BYTES)  # a hole would be sent without a comparison
+        with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+            pair.secondary.start()
+        pair.until(pair.world.established)
+        leave_the_target_alone(pair)
+        assert not pair.fetch().lost
