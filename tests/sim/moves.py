@@ -196,9 +196,11 @@ def _delete_if_advised(node: Node) -> None:
     """A move waits for each snapshot. An operator deletes those that have no sound copy."""
     if snapshots.can_be_told(node):
         exchange = node.core.snapshots.exchange
-        damaged = [each["name"] for each in node.core.snapshots.damaged()]
+        copies = node.core.snapshots.damaged()
         for each in exchange.known():
-            if 0 < len(exchange.holders(each.id)) == damaged.count(each.name):
+            damaged = {copy["damaged_on"] for copy in copies if copy["name"] == each.name}
+            unsound = damaged.union(exchange.suspect_holders(each.id))
+            if damaged and unsound == set(exchange.holders(each.id)):
                 snapshots.delete(node, each.name)
 
 
