@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model import guards
 from repl.core.model.differences import Span, overlapping
 from tests.sim.disk import BLOCK_BYTES
-from tests.sim.healing.disk import FlawedDisk
+from tests.sim.healing.disk import FlawedDisk, block_of
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -31,6 +32,17 @@ class CondemnedBlocks:
         coverage = node.core.coverage
         coverage.on_change = self._noting(node, coverage.on_change)
         coverage.on_hole_zeroed = self._noting(node, coverage.on_hole_zeroed)
+        condemned = coverage.condemned
+        condemned.cancel_release = partial(self._cancel, node, condemned.cancel_release)
+
+    def _cancel(
+        self, node: Node, cancel: Callable[[int, int], None], offset: int, length: int
+    ) -> None:
+        """A write that is abandoned before it lands is not acknowledged, even if it lands later."""
+        changes = self._changes[node.name]
+        for place in cast(FlawedDisk, node.data).in_range(offset, length):
+            changes[:] = [part for each in changes for part in _without(each, block_of(place))]
+        cancel(offset, length)
 
     def _noting(self, node: Node, change: Callable[[int, int], None]) -> Callable[[int, int], None]:
         def note(offset: int, length: int) -> None:
