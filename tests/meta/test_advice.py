@@ -91,7 +91,7 @@ EXCUSED = {
             "repl/cli/commands/remove.py:remove",
             "repl/cli/commands/resync.py:_compare",
             "repl/cli/commands/role.py:promote",
-            "repl/cli/commands/splitbrain.py:resolve",
+            "repl/cli/commands/splitbrain.py:_confirm",
             "repl/cli/commands/undo.py:delete",
             "repl/cli/commands/verify.py:_confirm_repair",
         ),
