@@ -337,6 +337,8 @@ def a_self_check_of_the_absent_follower_keeps_the_members_list(three: Damaged) -
     three.run(2.0)
     for node in three.nodes:
         expect_listed(node, three.b)
+        differences = results_of(node).differences
+        expect(differences, Rule.MISSED_DIFFERENCE, f"{node.name} forgets the difference")
 
 
 # A resync of the follower meets damage.
@@ -388,7 +390,7 @@ def a_listed_block_that_another_primary_wrote_reaches_the_follower(three: Damage
     three.write(b)
     three.flush(b)
     three.switch(b, a)
-    three.rot(b)
+    three.rot(a)  # a resync spares only a block that its source may have wrong
     three.verify()
     three.start_follower()
     is_current = c.data.image[AT : AT + BLOCK_BYTES] == a.data.image[AT : AT + BLOCK_BYTES]
@@ -414,7 +416,7 @@ def a_listed_block_that_the_follower_lost_after_a_level_reaches_it(three: Damage
     c.release()
     three.until(lambda: not b.core.record.generation.follower)
     three.switch(b, a)
-    three.rot(b)
+    three.rot(a)
     three.verify()
     three.start_follower()
     is_current = c.data.image[AT : AT + BLOCK_BYTES] == a.data.image[AT : AT + BLOCK_BYTES]
