@@ -13,8 +13,8 @@ TEMPLATES: dict[str, Template | str] = {
     "newcomer-behind": "{peer} does not have all data yet",
     "newcomer-slow": "{peer} has synced too slowly to join without holding clients back",
     "newcomer-lacks-snapshots": "{peer} has yet to fetch these snapshots: {names:, }. If that "
-    "lasts, it has no space for them, or they are damaged or suspect on both nodes and must be "
-    "deleted",
+    "lasts, it has no space for them, or they must be deleted because one copy is damaged and "
+    "the other is damaged or suspect",
     "newcomer-records-loss": "{peer} has yet to record which blocks are lost. If that lasts, it "
     "cannot write to its state_dir; run replctl status {volume} on {peer}",
     "move-needs-peer": "{peer} is not in sync, and a move never runs on one replica",
