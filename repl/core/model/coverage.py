@@ -206,7 +206,7 @@ class Coverage:
     def uncondemned_damage(self, offset: int, length: int) -> list[Span]:
         """Return the whole blocks of a range whose listed damage only their digests prove."""
         if not self.is_on:
-            return []  # it is an unreadable sector, and no write would release its block
+            return []  # without digests, no write would release a condemned block
         start, end = whole_blocks(offset, length, self.uncovered.size_bytes)
         listed = spans_within(self.damaged, start, max(0, end - start))
         # A block that is still listed, but uncovered, may have been overwritten since.

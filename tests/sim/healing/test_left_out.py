@@ -5,6 +5,7 @@ from unittest import mock
 import pytest
 
 from repl.core import stalls
+from repl.core.model import condemned
 from repl.core.model.pins import Trust
 from repl.core.resync.source import Source
 from tests.sim import node as nodes
@@ -159,8 +160,9 @@ def zero_the_block(pair: Pair) -> None:
     pair.until(lambda: op.acked)
 
 
-def test_a_lost_block_is_served_once_a_client_has_written_the_targets_older_content() -> None:
-    with paired() as pair:
+@pytest.mark.parametrize("ranges_max", [condemned.RANGES_MAX, 0])
+def test_a_lost_block_is_served_once_a_client_has_written_the_targets_older_content(ranges_max):
+    with paired() as pair, mock.patch.object(condemned, "RANGES_MAX", ranges_max):
         zero_the_block(pair)
         leave_out_a_block(pair)
         pair.lose_secondary()
