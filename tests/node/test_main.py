@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,14 @@ def finished(*arguments: str, python: tuple[str, ...] = (), **env: str) -> Any:
     )
 
 
+def wait_until_ready(notify: socket.socket) -> None:
+    """Read notifications up to READY. The watchdog is fed during the start, so pings can lead."""
+    deadline = time.monotonic() + 60
+    while b"READY=1" not in (notice := notify.recv(4096)):
+        assert notice == b"WATCHDOG=1"
+        assert time.monotonic() < deadline, "the daemon feeds the watchdog, but is not ready"
+
+
 @contextlib.contextmanager
 def daemon(folder: Path, *arguments: str, **env: str) -> Iterator[subprocess.Popen[bytes]]:
     """A running daemon that has said READY; killed with its workers at the end."""
@@ -73,7 +82,7 @@ def daemon(folder: Path, *arguments: str, **env: str) -> Iterator[subprocess.Pop
             start_new_session=True,
         )
         try:
-            assert b"READY=1" in notify.recv(4096)
+            wait_until_ready(notify)
             yield process
         finally:
             with contextlib.suppress(ProcessLookupError):
