@@ -181,6 +181,14 @@ def test_a_clone_waits_for_a_replica_that_has_yet_to_hear_of_its_snapshot(storag
     assert storage.on_disk("clone_image", "base-100-disk-0", 101, None) == ["vm-101-disk-0"]
 
 
+def test_the_activation_of_a_snapshot_outwaits_a_failover(storage, template_daemon):
+    peer = {"role": "primary", "connection_state": "connecting"}
+    cut_off = (200, {"role": "secondary", "peers": [peer]})
+    promoted = (200, {"role": "primary", "peers": []})
+    template_daemon.on("GET", "/v1/volumes/a", cut_off, cut_off, promoted)
+    assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
+
+
 def test_a_start_outwaits_the_force_detach_of_an_unused_device(storage, template_daemon, tmp_path):
     disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
     failed = (200, {"open": {"a": "/dev/loop3"}})

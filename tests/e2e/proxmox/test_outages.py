@@ -69,6 +69,21 @@ def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
     assert read(alpha.activate(disk)) == b"later"
 
 
+def test_no_clone_gets_an_earlier_snapshot_from_a_node_that_has_missed_the_present_one(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    wait_healthy(site.nodes["alpha"], disk)
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    site.nodes["beta"].kill()
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    site.nodes["alpha"].kill()
+    site.nodes.start(site.nodes["beta"])
+    site.place(guest, "beta")
+    error = refusal(site.storage("beta").clone, disk, site.new_guest("beta"), "monday")
+    assert error.code == "SNAPSHOT_NOT_HELD"
+
+
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):
     disk = alpha.alloc(site.new_guest())
     device = alpha.activate(disk)

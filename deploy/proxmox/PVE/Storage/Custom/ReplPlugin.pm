@@ -655,6 +655,7 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         if (!$options{is_pinned}) {
             is_new($disk) ? require_checked_copy($disk) : require_saved($daemon, $disk);
         }
+        await_primary($daemon, $disk) if $snapname;
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
@@ -675,6 +676,21 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
 
     # The daemon may complete a pending release after `acquire` has found that hold.
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $prepare);
+}
+
+# A replica that was away may have an earlier snapshot under the name that Proxmox asks for. Each
+# clone, backup and export of a snapshot begins with its activation.
+sub await_primary ($daemon, $disk) {
+    my $volume = volume_of($disk);
+    my $require = sub {
+        my $status = $daemon->get("volumes/$volume");
+        my @connected = grep { $_->{connection_state} eq 'connected' } $status->{peers}->@*;
+        return if any { ($_->{role} // '') eq 'primary' } $status, @connected;
+        my $what = "The snapshots of $disk->{volname} cannot be read now.";
+        my $why = 'its replica reaches no primary, and may have missed the latest ones';
+        return fail('SNAPSHOT_NOT_HELD', $what, $why, "replctl status $volume");
+    };
+    return patiently($SETTLE_WAIT_S, ['SNAPSHOT_NOT_HELD'], $require);
 }
 
 sub is_about_to_mount () {
