@@ -64,8 +64,11 @@ class Site:
 
 
 @contextlib.contextmanager
-def running_site(count: int) -> Iterator[Site]:
+def running_site(count: int, alpha_tree: Path | None = None) -> Iterator[Site]:
+    """`alpha_tree` is the code of alpha's daemon, if that runs another release."""
     with attaching_nodes(count) as nodes:
+        if alpha_tree is not None:
+            nodes["alpha"].root = alpha_tree
         install_programs(nodes.folder / "bin")
         nodes.start()
         wait_all_up(nodes.all)

@@ -11,12 +11,21 @@ import pytest
 
 from repl.attach.registry import Folder
 from repl.node.worker.commands.call import KEPT_S
-from tests.e2e.proxmox.scene import lose_etcd, opened, paused_at, read, refusal, running_site, write
+from tests.e2e.proxmox.scene import (
+    end_hold,
+    lose_etcd,
+    opened,
+    paused_at,
+    read,
+    refusal,
+    running_site,
+    write,
+)
 from tests.support.daemon import wait_for
 from tests.support.listing import cluster_of, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.proxmox import Storage
-from tests.support.released import RELEASE_0_4, released_tree
+from tests.support.released import RELEASE_0_4, RELEASE_0_5, released_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -329,6 +338,62 @@ def test_a_guest_starts_on_a_node_that_has_a_snapshot_device_of_its_former_disk(
         alpha.deactivate(disk)
     site.place(guest, "beta")
     assert read(beta.activate(disk)) == b"new guest"
+
+
+@pytest.fixture(scope="module")
+def mixed_site():
+    """The daemon of alpha runs release 0.5, as after an upgrade without its restart."""
+    with running_site(2, alpha_tree=released_tree(RELEASE_0_5)) as made:
+        yield made
+
+
+@pytest.fixture
+def failed(mixed_site):
+    """A guest on alpha, and its disk, whose device was force-detached and is still open."""
+    alpha = mixed_site.storage("alpha")
+    guest = mixed_site.new_guest()
+    disk = alpha.alloc(guest)
+    mixed_site.place(guest, "alpha", config=f"scsi0: repl:{disk},cache=unsafe\n")
+    with opened(alpha.activate(disk)):
+        mixed_site.nodes["alpha"].ctl_ok("detach", disk, "--force", "--keep-hold")
+        yield guest, disk
+
+
+def test_release_0_5_takes_no_snapshot_that_lacks_what_qemu_never_flushes(mixed_site, failed):
+    _, disk = failed
+    error = refusal(mixed_site.storage("alpha").on_disk, "volume_snapshot", disk, "monday")
+    assert error.code == "DAEMON_TOO_OLD"
+    assert mixed_site.snapshots(disk) == []
+
+
+def test_nor_does_it_save_the_memory_of_a_guest_that_has_a_failed_device(mixed_site, failed):
+    guest, _ = failed
+    error = refusal(mixed_site.storage("alpha").alloc, guest, name=f"vm-{guest}-state-monday")
+    assert error.code == "DAEMON_TOO_OLD"
+
+
+def test_nor_does_it_give_such_a_guest_a_new_hold(mixed_site, failed):
+    _, disk = failed
+    end_hold(mixed_site, disk)
+    assert refusal(mixed_site.storage("alpha").activate, disk).code == "DAEMON_TOO_OLD"
+
+
+def test_such_a_guest_cannot_migrate_from_release_0_5(mixed_site, failed):
+    guest, disk = failed
+    mixed_site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk}\n")
+    error = refusal(mixed_site.storage("beta").activate, disk, migrated_from="alpha")
+    assert error.code == "HOLD_LOST"
+
+
+def test_it_can_migrate_after_its_next_start(mixed_site):
+    alpha = mixed_site.storage("alpha")
+    guest = mixed_site.new_guest()
+    disk = alpha.alloc(guest)
+    alpha.activate(disk)
+    mixed_site.nodes["alpha"].ctl_ok("detach", disk, "--force", "--keep-hold")
+    write(alpha.activate(disk), b"restarted")
+    mixed_site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk}\n")
+    assert read(mixed_site.storage("beta").activate(disk, migrated_from="alpha")) == b"restarted"
 
 
 def test_a_daemon_of_release_0_4_is_named_as_too_old():

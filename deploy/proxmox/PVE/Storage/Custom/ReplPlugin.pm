@@ -25,7 +25,7 @@ use PVE::Storage::Custom::Repl::Copies qw(
     refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
 );
 use PVE::Storage::Custom::Repl::Daemon qw(
-    checked fail has_code is_interruption number open_device patiently unless_code
+    checked fail has_code is_interruption number open_device patiently refuse_old_daemon unless_code
 );
 use PVE::Storage::Custom::Repl::Files qw(
     guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
@@ -383,8 +383,13 @@ sub first_lost ($daemon, @disks) {
 
     # In the opposite order, a device could fail between the two questions.
     my $lost = first { is_about_to_fail($daemon, $_) } @disks;
-    my $failed = $daemon->post('failed-devices')->{open};
+    my $failed = still_open($daemon->post('failed-devices'));
     return $lost // first { $failed->{ $_->{name} } } @disks;
+}
+
+# Return by volume the failed devices that are still open. Release 0.5 cannot tell.
+sub still_open ($failures) {
+    return $failures->{open} // refuse_old_daemon();
 }
 
 # Return whether this node has a device of the disk, but no longer its hold.
@@ -878,7 +883,11 @@ sub require_no_failed_device ($daemon, $disk) {
 
     # Amid its force-detach, a device exists even without a user. The caller outwaits that.
     my $code = -d $daemon->records_path(volume_of($disk)) ? 'ATTACH_BUSY' : 'DEVICE_IN_USE';
-    my $device = $daemon->post('failed-devices')->{open}{ volume_of($disk) } or return;
+    my $failures = $daemon->post('failed-devices');
+
+    # With release 0.5, a disk whose device has not failed can still be activated.
+    return if !$failures->{open} && !$failures->{failed}{ volume_of($disk) };
+    my $device = still_open($failures)->{ volume_of($disk) } or return;
     my $why = "this node has lost the disk, and its failed device $device is still open";
     my $next = 'stop the guest, or run pct unmount if you have mounted it, and start it again. '
         . "To see what has it open:  fuser -v $device";
@@ -888,6 +897,11 @@ sub require_no_failed_device ($daemon, $disk) {
 # An operator can give the source a new hold and a new device, but its guest keeps the failed one.
 sub require_no_failed_device_on ($daemon, $disk, $source) {
     my $failures = $daemon->post('failed-devices', node => $source);
+
+    # Release 0.5 only tells whether the latest device has failed. The guest runs, so it has that.
+    if (!$failures->{open}) {
+        return $failures->{failed}{ volume_of($disk) } ? refuse_lost($disk, $source) : ();
+    }
     my $device = $failures->{open}{ volume_of($disk) } or return;
     my $what = "The guest that uses $disk->{volname} cannot migrate to this node.";
     my $why = "$source has lost the disk, and its failed device $device is still open";
@@ -898,7 +912,7 @@ sub require_no_failed_device_on ($daemon, $disk, $source) {
 
 sub refuse_lost ($disk, $source) {
     my $what = "The guest that uses $disk->{volname} cannot migrate to this node.";
-    my $why = "$source no longer holds the disk, which may lack writes that the guest has made";
+    my $why = "$source has lost the disk, which may lack writes that the guest has made";
     return fail('HOLD_LOST', $what, $why, "on $source, stop the guest, and start it again");
 }
 

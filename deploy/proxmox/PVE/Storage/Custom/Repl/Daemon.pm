@@ -18,7 +18,8 @@ use Socket qw(MSG_NOSIGNAL SOCK_STREAM);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
 our @EXPORT_OK = qw(
-    checked fail has_code is_interruption number open_device patiently printable unless_code
+    checked fail has_code is_interruption number open_device patiently printable refuse_old_daemon
+    unless_code
 );
 
 # Where the Debian package and pip install replctl.
@@ -50,6 +51,11 @@ sub printable ($text) {
 
 sub unreachable ($what, $why = '') {
     return fail('DAEMON_UNREACHABLE', $what, $why, 'systemctl status repld');
+}
+
+sub refuse_old_daemon () {
+    my $next = 'upgrade the package, then:  systemctl restart repld';
+    return fail('DAEMON_TOO_OLD', 'The running repld is older than the plugin.', '', $next);
 }
 
 sub has_code ($error, $codes) {
@@ -224,10 +230,7 @@ sub request ($self, $line, $binding, $body, $timeout_s) {
 
     my ($status, $text) = $response =~ m{\AHTTP/1\.\d (\d+) .*?\r\n\r\n(.*)\z}s
         or unreachable("repld on $path closed the connection.");
-    if ($line eq 'GET /v1/cluster/owned' && $status == 404) {
-        my $next = 'upgrade the package, then:  systemctl restart repld';
-        fail('DAEMON_TOO_OLD', 'The running repld is older than the plugin.', '', $next);
-    }
+    refuse_old_daemon() if $line eq 'GET /v1/cluster/owned' && $status == 404;
     return result_in($text, 'repld');
 }
 
