@@ -1269,6 +1269,9 @@ class ListedVolume(TypedDict):
     ]
     percent: Annotated[int | None, "The progress of a resync or a move."]
     is_creating: Annotated[bool, "True until its creation has finished."]
+    awaited_backup: NotRequired[
+        Annotated[str, "The id of the backup that `restore --if-lost` is to write; may be empty."]
+    ]
     recovery: NotRequired[Annotated[RecoveryStatus | None, "Null unless it needs a recovery."]]
     filesystem: Annotated[str, "The `--mkfs` with which it was created; may be empty."]
     source: Annotated[str, "The `--from` with which it was created; may be empty."]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -86,12 +86,14 @@ def apply(
     *,
     keeps_undo: bool = False,
     only_blank: bool = False,
+    require_wanted: Callable[[], None] = lambda: None,
 ) -> Applied:
     """Restore a backup that is no larger than the volume. The rest is zeroed. Raises ReplError.
 
     `before` is what the volume follows now, and `after` what it follows afterwards.
     keeps_undo: a standby's later updates leave the snapshot of its present data.
     only_blank: refuse to change a volume that has anything but zeroes.
+    require_wanted: may raise to change nothing. Clients and other restores are kept out by then.
     """
     client, volume = target.client, target.volume
     lasting: dict[str, Any] = {"keeps_undo": True} if keeps_undo and before else {}
@@ -100,6 +102,7 @@ def apply(
     ticket, undo, is_marked = begun["ticket"], begun["undo"], False
     try:
         with contextlib.closing(Writer(target.address, begun["export"])) as writer:
+            require_wanted()
             if (old := connect(client, target.address, volume, undo)) is None:
                 raise NoConnection(f"the snapshot {undo} is gone")
             with contextlib.closing(old):

@@ -28,8 +28,22 @@ def clone(target: Target, export: str, snapshot_id: str) -> None:
     # Each attempt takes a snapshot to roll back to. Only one that has succeeded deletes them.
     if _named(target, "rollback") or not _named(target, "restored"):
         _copy(target, export, snapshot_id)
-    for name in _named(target, "rollback"):
+    undos = _named(target, "rollback")
+    _require_unfinished(target, export)
+    for name in undos:
         target.client.run(SnapshotDelete(name=name), target.volume)
+
+
+def _require_unfinished(target: Target, export: str) -> None:
+    """Raise Refused if the volume admits clients.
+
+    This process can outlive its daemon, and the next daemon then makes the copy with another one.
+    """
+    # A daemon of release 0.3 does not tell.
+    if not target.client.volume(target.volume).get("is_creating", True):
+        what = f"{export} is not copied."
+        why = f"the creation of {target.volume} has finished meanwhile"
+        raise Refused(what, why, f"replctl list {target.volume}", code="RESTORE_INTERRUPTED")
 
 
 def _named(target: Target, kind: str) -> list[str]:
@@ -56,9 +70,11 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
         with contextlib.ExitStack() as stack:
             image = ExportImage(target.address, export, f"snapshot {snapshot_id}")
             stack.callback(image.close)
+            _require_unfinished(target, export)
             begun = client.run(RestoreBegin(), volume)
             writer = Writer(target.address, begun["export"])
             stack.callback(writer.close)
+            _require_unfinished(target, export)  # from here on, the restore keeps clients out
             client.run(RestoreWrite(ticket=begun["ticket"]), volume)
             progress = ProgressFile(Path(client.socket_path).parent, volume)
             stack.callback(progress.remove)

@@ -34,6 +34,10 @@ from repl.messages.steps import Advice
 JOIN_RETRIES: Final = 5
 
 
+class _Superseded(Refused):
+    """Another run has finished the restore, or has begun one of another backup."""
+
+
 def require_not_lost(listed: dict[str, Any] | None) -> None:
     """Raise Refused with the cluster's advice if a listed volume needs a recovery."""
     if listed is not None and (advice := listed.get("recovery")):
@@ -171,6 +175,8 @@ def restore(
         after = following.standby_of(client, where, backup, standby["every_s"])
     try:
         done = _write(store, backup, Target.of(client, name), observer, after)
+    except _Superseded:
+        raise
     except ReplError as error:
         error.why += f"\n{name} admits no client until a restore has finished"
         raise
@@ -207,18 +213,41 @@ def beside_a_join(attempt: Callable[[], Applied]) -> Applied:
     return attempt()
 
 
+def _require_awaited(target: Target, backup: Manifest) -> None:
+    """Raise Refused unless the volume still waits for this backup, and so has had no client."""
+    name = target.volume
+    volumes = orders.request(target.client, commands.ClusterList())["volumes"]
+    listed: dict[str, Any] = next((each for each in volumes if each["name"] == name), {})
+    # A daemon of release 0.5 does not tell the backup.
+    if not listed.get("is_creating") or listed.get("awaited_backup", backup.id) != backup.id:
+        raise _Superseded(
+            f"The restore of backup {backup.id} onto {name} has stopped.",
+            "another restore has taken its place",
+            f"replctl list {name}",
+            code="RESTORE_INTERRUPTED",
+        )
+
+
 def _write(
     store: Store, backup: Manifest, target: Target, observer: Observer, after: StandbyStatus | None
 ) -> Applied:
+    # This run may have waited or been suspended while the operator repeated the command.
+    require_awaited = partial(_require_awaited, target, backup)
+
     def attempt() -> Applied:
+        require_awaited()  # the beginning alone would keep the clients out for a moment
         # An interrupted run may have made the standby already.
         before = read_volume(target.client.volume(target.volume)).get("standby")
-        return onto_volume.apply_onto(store, backup, target, observer, before, after)
+        return onto_volume.apply_onto(
+            store, backup, target, observer, before, after, require_wanted=require_awaited
+        )
 
     make_room(target, backup)
     done = beside_a_join(partial(onto_volume.patiently, observer, target.volume, attempt))
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    require_awaited()
     # Each attempt has taken a snapshot to roll back to. None of them has data of the volume.
-    for each in target.client.run(SnapshotList(), target.volume)["snapshots"]:
+    for each in listed:
         if each["kind"] == "rollback":
             target.client.run(SnapshotDelete(name=each["name"]), target.volume)
     return done

@@ -80,7 +80,7 @@ def apply_onto(
     observer: Observer,
     before: StandbyStatus | None = None,
     after: StandbyStatus | None = None,
-    **options: bool,
+    **options: Any,
 ) -> Applied:
     """Restore a backup as `apply` does, and delete the snapshots that are of no further use."""
     with (

@@ -253,6 +253,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "usage": usage.by_node(placed),
         "size_bytes": max(entry.size_bytes, found["size_bytes"]),
         "is_creating": entry.creation is not None,
+        "awaited_backup": entry.restored_backup,
         "recovery": advice and advice.to_json(),
         "move": move,
         "backings": {each.node: each.backing for each in entry.replicas},
