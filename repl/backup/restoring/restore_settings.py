@@ -27,6 +27,7 @@ from repl.messages.steps import Advice, Step, Steps
 
 _NO_SECRET: Final = "a backup carries no password, and no argument of a program"
 _FILL_IN: Final = f"write the missing text in place of each {REMOVED}, and run"
+_CHANGED: Final = "its settings were changed while the command ran"
 _THIRD_REPLICA: Final = "replicas=3"
 
 Entry = dict[str, Any]
@@ -146,7 +147,7 @@ class SettingsRestore:
         entry = self._entry_of(offer.volume)
         services = enabling.services_in(entry.get("settings", {}))
         if (services, _chosen_settings(entry)) != (offer.present, offer.settings):
-            return "its settings were changed while the command ran"
+            return _CHANGED
         return ""
 
     def _withdraw(self, offer: _Offer) -> bool:
@@ -157,9 +158,7 @@ class SettingsRestore:
             return False
         if third:
             self._lacking_third.remove(volume)
-        condition = "only if you know that they still fit the volumes and their data"
-        advice = f"{condition}, {_to_run(volume, words)}"
-        _fail(volume, words, _lack(volume, "settings of its backup", why, advice))
+        _leave_changed(volume, words, why)
         return True
 
     def _give_pvc(self, volume: VolumeRestore, pvc: str) -> bool:
@@ -203,7 +202,12 @@ class SettingsRestore:
         return None
 
     def _set(self, volume: VolumeRestore, words: list[str]) -> None:
-        if error := self._refusal(volume, words):
+        """Add keys that the volume lacks. None replaces one that an operator has set meanwhile."""
+        # The request before this one may have waited for a service or for a node.
+        present = self._entry_of(volume).get("settings", {})
+        if any(each.partition("=")[0] in present for each in words):
+            _leave_changed(volume, words, _CHANGED)
+        elif error := self._refusal(volume, words):
             _fail(volume, words, _refused(volume, "a setting", words, error))
 
     def offer(self, volumes: list[VolumeRestore], agrees: Callable[[list[str]], bool]) -> None:
@@ -344,6 +348,13 @@ def _leave_apart(volume: VolumeRestore, words: list[str], why: str, restores: li
     when = "only then" if restores else "only if you know that their data fits together,"
     advice = Advice(*restores, f"{when} {_to_run(volume, words)}")
     _fail(volume, words, _lack(volume, "its services", why, advice))
+
+
+def _leave_changed(volume: VolumeRestore, words: list[str], why: str) -> None:
+    """Leave settings to the operator, who has changed the volume while the command ran."""
+    condition = "only if you know that they still fit the volumes and their data"
+    advice = f"{condition}, {_to_run(volume, words)}"
+    _fail(volume, words, _lack(volume, "settings of its backup", why, advice))
 
 
 def _fail(volume: VolumeRestore, words: list[str], problem: ReplError) -> None:

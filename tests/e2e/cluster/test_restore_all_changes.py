@@ -10,6 +10,7 @@ from tests.backup.scene import back_up_together, new_store
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_restore_sets import image
 from tests.support.attached import own_mounts
+from tests.support.daemon import CAPTURED, ROOT, finish, start, wait_for
 from tests.support.immutable import make_removable
 from tests.support.listing import ctl, listed
 
@@ -48,6 +49,30 @@ def test_the_backups_retention_replaces_no_later_one(tmp_path, agree_late, comma
         alpha = nodes["alpha"]
         agree_late(alpha, lambda: ctl(alpha, *command.split()))
         assert listed(alpha, "data")["settings"]["backup"]["keep"] == {"last": kept}
+
+
+def test_the_backups_retention_replaces_none_that_is_set_while_a_service_starts(tmp_path):
+    store = new_store(Directory(tmp_path / "store"), None)
+    program, has_begun, may_end = (tmp_path / each for each in ("service", "begun", "may-end"))
+    waiting = f"touch {has_begun}; until [ -e {may_end} ]; do sleep 0.1; done"
+    program.write_text(f'#!/bin/sh\nif [ "$1" = start ]; then {waiting}; fi\n')
+    program.chmod(0o755)
+    schedule = {"store": "far", "every": "1h", "keep": {"last": 1}}
+    settings = {"start": [f"command:{program}"], "backup": schedule}
+    back_up_together(store, settings=settings, data=image("a"))
+    with cluster(tmp_path / "store", 2, f'commands = "{tmp_path}"') as nodes:
+        alpha = nodes["alpha"]
+        replctl = [alpha.python, "-m", "repl.cli.main", "--socket", str(alpha.control)]
+        words = ["backup", "restore", "--all", "far", "--enable"]
+        command = start([*replctl, *words], cwd=ROOT, **CAPTURED)
+        try:
+            wait_for(has_begun.exists)
+            later = "backup.store=far", "backup.every=1h", "backup.keep.last=50"
+            ctl(alpha, "set", "data", *later, "--background")
+        finally:
+            may_end.touch()
+            finish(command, 60)
+        assert listed(alpha, "data")["settings"]["backup"]["keep"] == {"last": 50}
 
 
 def back_up_service(node, folder):
