@@ -109,6 +109,41 @@ def test_crash_of_a_worker_or_the_daemon_keeps_the_mount_and_a_secondary_cleans_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_adopted", [False, True])
+@pytest.mark.parametrize("cause", ["maintenance", "shutdown"])
+def test_service_that_does_not_stop_cannot_write_to_the_bare_directory(cause, is_adopted):
+    with attaching_pair() as pair:
+        alpha = pair.alpha
+        on_alpha, _ = mounting(pair)
+        start_formatted(pair)
+        alpha.ctl_ok("services", "stop", "r0")
+        if is_adopted:
+            alpha.ctl_ok("mount", "r0", str(mount_point(alpha)))
+        alpha.ctl_ok("services", "start", "r0")
+        on_alpha.make("fail-stop-a")
+        if cause == "shutdown":
+            alpha.stop()
+        else:
+            assert outcome(alpha, "services", "stop", "r0") == "SERVICE_FAILED"
+        assert not mount_point(alpha).is_mount()
+        with pytest.raises(PermissionError):
+            (mount_point(alpha) / "stray").touch()
+
+
+@pytest.mark.slow
+def test_mount_point_is_writable_again_once_the_last_service_has_stopped():
+    with attaching_pair() as pair:
+        alpha = pair.alpha
+        on_alpha, _ = mounting(pair)
+        start_formatted(pair)
+        on_alpha.make("fail-stop-a")
+        assert outcome(alpha, "services", "stop", "r0") == "SERVICE_FAILED"
+        on_alpha.mend("fail-stop-a")
+        alpha.ctl_ok("services", "stop", "r0")
+        (mount_point(alpha) / "not immutable any more").touch()
+
+
+@pytest.mark.slow
 def test_busy_or_foreign_mount_keeps_the_volume_here():
     with attaching_pair() as pair:
         alpha = pair.alpha

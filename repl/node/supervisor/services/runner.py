@@ -161,6 +161,8 @@ class Runner:
         self._must_restart = False
         #: The services before the one that has died.
         self._kept: list[Service] = []
+        #: Those that were stopped after a later one had failed to, and are not closed yet.
+        self._outlived: set[Service] = set()
         self._is_cut_off = False
         self._is_attended = False
         #: The failure of the last stop. `_next_stop`, the duty or a caller has it repeated.
@@ -211,9 +213,8 @@ class Runner:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for service in self.services:
-            if service not in self._started:
-                with contextlib.suppress(ReplError):
-                    await _limited(service, "stop", service.close(), CHECK_TIMEOUT_S)
+            if service not in self._started and service not in self._outlived:
+                await _close(service)
 
     # State.
 
@@ -624,6 +625,7 @@ class Runner:
 
     async def _stop_all(self) -> None:
         first_error, has_given_up = None, self._has_given_up
+        has_survivor = False
         self._next_stop.cancel()
         running = (each for each, state in self._started.items() if state is State.RUNNING)
         self._note_started([each.settings for each in running])
@@ -638,9 +640,13 @@ class Runner:
                 await asyncio.wait([self._cutting])
             has_failed = self._started[service] is State.FAILED
             self._enter(service, State.STOPPING)
+            service.is_outlived = has_survivor
+            if has_survivor:
+                self._outlived.add(service)
             try:
                 await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
             except ReplError as error:
+                has_survivor = True
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
                 if not (has_failed and (has_given_up or service not in self.services)):
@@ -659,6 +665,8 @@ class Runner:
             self._next_stop.reset()
         else:
             self._next_stop.start()
+        while self._outlived and not (has_survivor or self._started):
+            await _close(self._outlived.pop())
 
     async def _cut_off(self) -> None:
         """Remove the addresses, then fail the device's requests so that no stop hangs on them.
@@ -771,6 +779,11 @@ def mount_point_of(services: Sequence[ServiceSettings]) -> str:
     """Return the directory on which a list mounts its own volume, or ""."""
     own = (each for each in services if each.kind == "mount" and not each.volume)
     return next((each.words[0] for each in own), "")
+
+
+async def _close(service: Service) -> None:
+    with contextlib.suppress(ReplError):
+        await _limited(service, "stop", service.close(), CHECK_TIMEOUT_S)
 
 
 async def _limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:

@@ -128,8 +128,7 @@ class MountService(AttachedService):
             await self._take_down()
         # Services outlive their mount after a crash of the daemon. Their writes must fail then.
         if self._site.attachment() is None:
-            was = await self._change_attribute(protect_if_bare)
-            self._was_immutable = bool(was) if self._was_immutable is None else self._was_immutable
+            await self._protect()
         hides_files = self._has_files and not is_mounted(self._site)
         is_adopted = not (await self._mount()).get("attached")
         if hides_files:
@@ -194,11 +193,19 @@ class MountService(AttachedService):
     async def stop(self) -> None:
         if self._site.attachment() is not None:
             await self._take_down()
-        await self._unprotect()
+        if self.is_outlived:
+            await self._protect()  # a mount that an operator has made has no protection yet
+        else:
+            await self._unprotect()
 
     async def close(self) -> None:
-        if self._was_immutable is not None:  # a start has found no filesystem
+        if self._was_immutable is not None:  # it was outlived, or a start has found no filesystem
             await self._unprotect()
+
+    async def _protect(self) -> None:
+        was_immutable = await self._change_attribute(protect_if_bare)
+        if self._was_immutable is None:
+            self._was_immutable = bool(was_immutable)
 
     async def _unprotect(self) -> None:
         was_immutable, self._was_immutable = self._was_immutable, None

@@ -32,6 +32,8 @@ class Service(ABC):
         self.name = settings.name
         #: The next `stop` must use force if the service is busy.
         self.must_force = False
+        #: A later service has failed to stop before the next `stop`, and may keep running.
+        self.is_outlived = False
         #: The next `start` finds the service started, perhaps with later ones on top of it.
         self.is_resumed = False
         #: An operator has asked for the next `start`, so it may take time for maintenance.
@@ -87,7 +89,7 @@ class Service(ABC):
         """Do what cannot wait for `stop`, because this node has lost the volume."""
 
     async def close(self) -> None:  # noqa: B027
-        """Undo what a start has left although the service is stopped. The daemon exits next."""
+        """Undo what the stopped service has left for later ones. None of them runs any more."""
 
     @property
     def has_lapsed(self) -> bool:
