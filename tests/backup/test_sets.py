@@ -128,6 +128,17 @@ def test_a_schedule_heals_the_backup_of_a_mounted_volume(store):
     assert read(store, choosing.latest(store, "wal")) == content("b")
 
 
+def test_a_schedule_keeps_a_sound_set_of_a_volume_that_it_does_not_cover(store):
+    schedule = Mounting(store)
+    schedule.back_up = lambda *_: back_up_together(store, data="a")[0]
+    sound = back_up_together(store, data="a", wal="b")
+    back_up_together(store, data="a", wal="c")
+    store.delete([chunk_key(store, "c")])
+    for _ in range(2):  # a first rule waits for a day
+        schedule.turn(86400, keep={"last": 1})
+    assert all(store.has_backup(each.id) for each in sound)
+
+
 def test_a_schedule_reports_the_damaged_backup_of_a_mounted_volume(store):
     schedule = Mounting(store)
     (wal,) = schedule.day().newest.others

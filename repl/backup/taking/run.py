@@ -243,7 +243,7 @@ def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
     backups = retention.backups_of_line(store, job.volume, line["id"]) or [
         each for each in store.manifests(lambda _: None, job.volume) if each.line == line["id"]
     ]
-    sets = retention.sets_around(store, backups, {}, int(time.time()))
+    sets = retention.sets_by_proofs(store, backups, int(time.time()))
     first_name = renames.first_name(access.fates(), job.volume)
     stored = retention.load(store, retention.key_of(store, first_name, line["root"]))
     own = parse_history(job.history)

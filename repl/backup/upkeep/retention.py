@@ -14,6 +14,7 @@ from typing import Final
 from repl.backup.history import lines, proof
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import BACKUPS, Store
+from repl.backup.upkeep.check import check_some
 from repl.backup.upkeep.sets import Sets
 from repl.config.retention import (
     EarlierKeep,
@@ -153,15 +154,35 @@ def gone_set_members(store: Store, backups: Sequence[Manifest]) -> set[str]:
     return {each for each in sorted(unread) if store.is_gone(f"{BACKUPS}/{each}")}
 
 
+def damaged_ids(
+    store: Store, backups: Sequence[Manifest], proofs: Mapping[str, proof.BackupProof], now_s: int
+) -> set[str]:
+    """Return the ids of the backups that are known to be damaged. `proofs` has the current ones.
+
+    A stored proof may lack what a check has marked, as that of a volume without a schedule does.
+    """
+    damaged = {backup_id for each in proofs.values() for backup_id in each.damaged}
+    others = [each for each in backups if each.volume not in proofs]
+    for volume in sorted({each.volume for each in others}):
+        damaged.update(proof.load(store, volume, now_s).damaged)
+    if others and store.damaged():
+        damaged.update(check_some(store, [each.id for each in others], (), ()).damaged_backups)
+    return damaged
+
+
 def sets_around(
     store: Store, backups: Sequence[Manifest], proofs: Mapping[str, proof.BackupProof], now_s: int
 ) -> Sets:
-    """Return a line's backups with their sets. `proofs` has those that need not be loaded."""
+    """Return a line's backups with their sets. `proofs` is as in `damaged_ids`."""
     found = with_whole_sets(store, backups)
-    damaged: set[str] = set()
-    for volume in sorted({each.volume for each in found}):
-        damaged.update((proofs.get(volume) or proof.load(store, volume, now_s)).damaged)
-    return Sets(found, damaged, gone_set_members(store, found))
+    return Sets(found, damaged_ids(store, found, proofs, now_s), gone_set_members(store, found))
+
+
+def sets_by_proofs(store: Store, backups: Sequence[Manifest], now_s: int) -> Sets:
+    """Do as `sets_around`, but trust the stored proofs. That is quick, and changes no mark."""
+    found = with_whole_sets(store, backups)
+    proofs = {name: proof.load(store, name, now_s) for name in {each.volume for each in found}}
+    return Sets(found, damaged_ids(store, found, proofs, now_s), gone_set_members(store, found))
 
 
 def key_of(store: Store, volume: str, root_line: str) -> str:

@@ -16,7 +16,7 @@ from repl.backup.history.census import take_census
 from repl.backup.observer import Observer
 from repl.backup.store.store import Damaged, Store
 from repl.backup.upkeep import retention
-from repl.backup.upkeep.check import Checked, check, check_some, record_check
+from repl.backup.upkeep.check import Checked, check, record_check
 from repl.backup.upkeep.prune import Pruned, prune, warning_of_0_3
 from repl.backup.upkeep.sets import Sets
 from repl.messages.errors import Refused, ReplError
@@ -151,10 +151,7 @@ def unwanted_backups(
         # In a marked fork, a clone's backups would displace the original's.
         ruled_lines = {it for it in {b.line for b in backups} if not twins.is_marked(store, it)}
         backups = retention.with_whole_sets(store, backups)
-        proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
-        damaged = {backup_id for each in proofs for backup_id in each.damaged}
-        if store.damaged():  # a check may have been unable to record all that it has marked
-            damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
+        damaged = retention.damaged_ids(store, backups, {}, int(time.time()))
         gone = unwanted | retention.gone_set_members(store, backups)
         sets = Sets([each for each in backups if each.id not in unwanted], damaged, gone)
         ruled = [each for each in sets.firsts if each.line in ruled_lines]
