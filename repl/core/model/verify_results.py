@@ -176,11 +176,19 @@ class Results:
         new = self.record(seen, 0, now_s, replica_count)
         if new == self:
             return self
-        source_id = 0 if self.running is None else self.running.source_id
-        if new.damage_of(source_id).found_bytes > self.damage_of(source_id).found_bytes:
-            # The repair would keep that damage, of which its operator has not been warned.
-            new = new.stop(now_s, "new damage was found on its source")
+        new = new.stop_on_new_damage(self, now_s)
         return replace(new, revision=self.revision + 1, has_news=True)
+
+    def stop_on_new_damage(self, earlier: Results, now_s: int) -> Results:
+        """Stop a repair if its source has damage that the `earlier` results have not counted.
+
+        The repair would keep that damage, of which its operator has not been warned. That includes
+        damage behind its cursor, because the cursor goes back when a third replica joins.
+        """
+        source_id = 0 if self.running is None else self.running.source_id
+        if self.damage_of(source_id).found_bytes > earlier.damage_of(source_id).found_bytes:
+            return self.stop(now_s, "new damage was found on its source")
+        return self
 
     def _has_listed(self, seen: Seen) -> bool:
         lists = [(self.damage_of(each).ranges, spans) for each, spans in seen.damaged.items()]

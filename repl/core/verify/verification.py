@@ -593,7 +593,8 @@ class Verification(Feature):
         repaired_bytes = sum(self._repaired.pop(offset) for offset in passed)
         now_s = self._volume.wall_clock_s
         revised = self.results.record(seen, repaired_bytes, now_s, self._replica_count)
-        self._change(revised.advance(seen.end, repaired_bytes))
+        advanced = revised.advance(seen.end, repaired_bytes)
+        self._change(advanced.stop_on_new_damage(self.results, now_s))
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         self._repaired[offset] = self._repaired.get(offset, 0) + count_bytes

@@ -131,6 +131,31 @@ def test_a_verify_without_the_follower_does_not_pass_for_a_full_one(nodes):
     assert ctl(primary, "verify", "partial")["verified_s"]
 
 
+def test_a_returning_follower_does_not_make_a_repair_copy_new_damage(nodes):
+    primary, secondary, follower = create_with_digests(nodes, "rewound")
+    rot(nodes, "rewound", follower, FIRST)
+    for block in range(40):
+        rot(nodes, "rewound", secondary, SECOND + block * BLOCK_BYTES)  # they keep the repair busy
+    ctl(primary, "verify", "rewound", exit_status=10)
+
+    def state():
+        return primary.volume("rewound")["verify"]["run"]["state"]
+
+    follower.stop()
+    try:
+        wait_for(
+            lambda: not primary.volume("rewound")["replicas"]["follower"], DEADLINE_S, "it has left"
+        )
+        rot(nodes, "rewound", primary, FIRST + 100)
+        repair = ("--repair", f"--from={primary.name}", "--confirm=rewound", "--rate=8K")
+        primary.ctl("verify", "rewound", *repair, "--background", deadline_s=DEADLINE_S)
+    finally:
+        follower.start()
+    wait_three(nodes, "rewound")
+    wait_for(lambda: state() != "running", DEADLINE_S, "the repair has ended")
+    assert read(primary, "rewound") == DATA
+
+
 def test_the_past_damage_of_a_former_replica_does_not_displace_listed_damage():
     with running_nodes() as cluster:
         nodes = cluster.all

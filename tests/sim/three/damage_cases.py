@@ -244,8 +244,25 @@ def a_repair_leaves_out_damage_of_its_source_that_is_not_listed(three: Damaged) 
     three.rot(three.b)
     three.verify()
     three.checker.plant(three.c, AT, 2)
-    three.verify(source=three.c.name)
+    three.begin(VerifyOrder(source=three.c.name), three.a)
+    three.until(lambda: not results_of(three.a).running, 60.0)
     expect_listed(three.a, three.b, three.c)
+
+
+@case
+def a_returning_follower_does_not_make_a_repair_keep_new_damage(three: Damaged) -> None:
+    a, b, c = three.nodes
+    for offset in range(AT + BLOCK_BYTES, AT + 20 * BLOCK_BYTES, BLOCK_BYTES):
+        three.checker.plant(b, offset, 1)  # they keep the repair busy
+    three.rot(c)
+    three.verify()
+    three.lose_follower()
+    three.checker.plant(a, AT, 2)
+    three.begin(VerifyOrder(source=a.name, rate_bytes_per_s=BLOCK_BYTES), a)
+    three.until(lambda: results_of(a).damage_of(a.node_id).ranges)
+    three.start_follower()
+    three.until(lambda: not results_of(a).running, 60.0)
+    expect(not disk_of(b).in_range(AT, BLOCK_BYTES), Rule.SPREAD, "the only good copy is gone")
 
 
 @case
