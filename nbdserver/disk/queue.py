@@ -264,14 +264,16 @@ class DiskQueue:
         *,
         changes: bool,
         background: IoThreads | None = None,
+        holds_sync: bool = False,
     ) -> Io:
         """Queue blocking work that reads or changes this range. Its value becomes the result.
 
-        With `background`, it runs in that pool, and syncs do not wait for it.
+        With `background`, it runs in that pool, and syncs do not wait for it. With `holds_sync`,
+        they wait even if it changes nothing.
         """
         io = Io(_CALL, offset, length, self._sector_bytes, done, context)
         io.changes = changes
-        io.holds_sync = changes and background is None
+        io.holds_sync = holds_sync or (changes and background is None)
         io.blocking = partial(self._run, background or self._threads, io, work)
         self._add(io)
         return io

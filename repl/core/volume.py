@@ -532,11 +532,16 @@ class Volume:
         """Record that frame `seq` of the peer's stream has reached the local backing."""
         self._sessions[peer].receiver.applied(seq)
 
-    def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None:
-        """Report a compared DIGEST frame. Bit n of `different` is set if its block n differs."""
+    def compared(
+        self, peer: str, seq: int, offset: int, length: int, different: bytes, damaged: list[Span]
+    ) -> None:
+        """Report a compared DIGEST frame. Bit n of `different` is set if its block n differs.
+
+        damaged: the blocks that contradict this replica's stored digests.
+        """
         session = self._sessions[peer]
         session.receiver.applied(seq)
-        different = self.state.coverage.with_condemned(offset, length, different)
+        different = self.state.coverage.with_damage(offset, length, different, damaged)
         session.peer.send(Type.DIFFERENT, seq, offset, length, 0, different)
         shift = self.state.maps.remaining.block_shift
         blocks = (length + (1 << shift) - 1) >> shift

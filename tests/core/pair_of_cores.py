@@ -379,7 +379,8 @@ class Node:
             volume = self.begin_turn()
             self.events.append((f"apply {Type(kind).name}", seq))
             if kind == Type.DIGEST:
-                volume.compared(peer, seq, offset, length, self._compare(offset, length, payload))
+                different = self._compare(offset, length, payload)
+                volume.compared(peer, seq, offset, length, different, [])
                 continue
             zeroing = kind in (Type.ZERO, Type.RESYNC_ZERO)
             data = bytes(length) if zeroing else bytes(payload)  # type: ignore[call-overload]

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, cast
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import Done, IoThreads
+from repl.core.model.coverage import Cover
 from repl.core.model.outbox import ApplyJob, Commit, CopyJob, DiskJob, MapName
 from repl.core.model.pins import PIN_BYTES, Trust
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing
+from repl.disk.replica.digests import Expected
 from repl.disk.replica.metadata.commit import Loaded, Metadata
 from repl.disk.replica.metadata.format import Layout, Samples
 from repl.disk.replica.pins import PinnedBlocks
@@ -204,7 +206,7 @@ class DiskWork:
         self.is_direct = direct
         self.committer = Committer(node)
         cached = None if direct else CachedWrites(self.disk.order, lambda: node.world.clock.now_s)
-        self.applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
+        self.applier = Applier(volume, backing, self.disk, cached, node.disk_failed, self._expected)
         #: Number of a sync that waits until the frames before it are started, or 0.
         self._sync_waiting = 0
         background = cast(IoThreads, _Threads(node, "zeroings", 4))
@@ -219,6 +221,12 @@ class DiskWork:
         }
         #: Chunks that were read for a resync and are not sent yet.
         self.ready: dict[int, bytes] = {}
+
+    def _expected(self, cover: Cover) -> Expected:
+        work = self._node.digests
+        if work is None:
+            return Expected(cover.offset, cover.length, b"", 0, {})
+        return work.digests.expected(cover)
 
     # Metadata.
 

@@ -318,17 +318,15 @@ class Coverage:
             doubted = mask_of(offset, spans_within(self.damaged, offset, length)) & ~intact
             self.damaged = revise(self.damaged, offset, end, spans_of(offset, length, doubted), 0)
 
-    def with_condemned(self, offset: int, length: int, different: bytes) -> bytes:
-        """Add the condemned blocks to the bits of a resync's comparison.
+    def with_damage(self, offset: int, length: int, different: bytes, damaged: list[Span]) -> bytes:
+        """Add the `damaged` and the condemned blocks to the bits of a resync's comparison.
 
-        Even an equal block needs the copy, which releases it and drops the lost content's digest.
+        A client may have written just that content. Only a copy releases such a block, and drops
+        the digest of the former content, which would accuse the write on each replica.
         """
         shift = self.uncovered.block_shift
         bits = int.from_bytes(different, "little")
-        spans = self.condemned.within(offset, length)
-        if self.condemned.has_overflowed:
-            spans += spans_within(self.damaged, offset, length)
-        for start, size in spans:
+        for start, size in damaged + self.condemned.within(offset, length):
             first = (start - offset) >> shift
             last = (start + size - 1 - offset) >> shift
             bits |= (2 << last) - (1 << first)

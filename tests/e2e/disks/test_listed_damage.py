@@ -34,7 +34,7 @@ from tests.e2e.verify.test_damage import (
     wait_covered,
     write,
 )
-from tests.e2e.verify.test_verify import REPAIR, damage, verify
+from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
@@ -688,3 +688,22 @@ def test_a_block_stays_readable_if_its_parts_reach_a_target_that_condemns_it(
         pair.wait_in_sync()
         pair.alpha.ctl("verify", "r0")
         assert read(pair.alpha, CUT) == written
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_zeroes_stay_readable_if_damage_has_left_them_on_the_target_too(is_listed: bool) -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        wait_cold(*pair.nodes)
+        damage(pair.beta, UNSAMPLED, bytes(BLOCK))
+        if is_listed:
+            verify(pair.alpha, exit_status=10)
+        pair.beta.stop()
+        write(pair.alpha, UNSAMPLED - BLOCK, NEW + bytes(BLOCK) + NEW)
+        pair.alpha.kill()  # so the resync compares the blocks before it copies them
+        pair.alpha.start()
+        pair.alpha.promote()
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.alpha.ctl("verify", "r0")
+        assert read(pair.alpha, UNSAMPLED) == bytes(BLOCK)

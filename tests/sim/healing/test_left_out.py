@@ -9,10 +9,11 @@ from repl.core.model import condemned
 from repl.core.model.pins import Trust
 from repl.core.resync.source import Source
 from tests.sim import node as nodes
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, leave_out_a_block, paired, write_without_secondary
-from tests.sim.healing.checker import work_of
+from tests.sim.healing.checker import disk_of, work_of
+from tests.sim.healing.disk import Flaw
 from tests.sim.healing.work import OFF
 from tests.sim.ledger import OpKind
 
@@ -172,4 +173,18 @@ def test_a_lost_block_is_served_once_a_client_has_written_the_targets_older_cont
             pair.secondary.start()
         pair.until(pair.world.established)
         leave_the_target_alone(pair)
+        assert not pair.fetch().lost
+
+
+def test_a_block_is_served_once_a_client_has_written_what_its_damage_shows_on_the_target() -> None:
+    with paired() as pair:
+        pair.lose_secondary()
+        for place in range(AT, AT + BLOCK_BYTES, SECTOR_BYTES):
+            disk_of(pair.secondary).plant(place, Flaw(bytes(SECTOR_BYTES), 0, is_exposed=False))
+        zero_the_block(pair)
+        pair.write(AT - BLOCK_BYTES)  # a hole would be sent without a comparison
+        with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+            pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.scenario.run(120.0)  # the background pass checks the block
         assert not pair.fetch().lost

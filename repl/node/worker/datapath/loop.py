@@ -118,9 +118,9 @@ class DataPath:
 
         # The parts that work on the replica's files.
         failed = volume.disk_failed
-        applier = Applier(volume, backing, disk, cached, failed)
-        writer = ClientWriter(volume, backing, disk, cached, threads.zero, failed)
         self.verify_host = VerifyHost(loop, volume, files, turns.run_turn)
+        applier = Applier(volume, backing, disk, cached, failed, self.verify_host.expected)
+        writer = ClientWriter(volume, backing, disk, cached, threads.zero, failed)
         checks = ReadChecks(volume, backing, threads.disk, self.verify_host, turns.run_turn)
         self._reader = ClientReader(
             volume, backing, disk, threads.disk, checks, failed, turns.run_turn

@@ -14,16 +14,19 @@ from collections.abc import Callable
 from functools import cache, partial
 from hashlib import blake2b
 from itertools import islice
-from typing import Final, Protocol, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
 from nbdserver.linux.transfers import Buffer
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.coverage import Cover, Coverage
+from repl.core.model.differences import Span
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
 from repl.disk.replica.backing import Backing, is_bad_sector, is_no_space
+from repl.disk.replica.digests import Expected
 from repl.node.worker.datapath.client_writes import describe_no_space
 
 #: The limits on what is started and not yet reported. The end of a connection waits for that much.
@@ -44,13 +47,24 @@ class ApplierCore(Protocol):
 
     @property
     def maps(self) -> Bitmaps: ...
+    @property
+    def coverage(self) -> Coverage: ...
     def may_rewrite(self, offset: int, length: int) -> bool: ...
     def on_rewritten(self, peer: str, offset: int, length: int) -> None: ...
     def note(self, level: str, text: str) -> None: ...
     def applied(self, peer: str, seq: int) -> None: ...
-    def compared(self, peer: str, seq: int, offset: int, length: int, different: bytes) -> None: ...
+    def compared(
+        self, peer: str, seq: int, offset: int, length: int, different: bytes, damaged: list[Span]
+    ) -> None: ...
     def no_space(self, reason: str) -> None: ...
     def space_back(self) -> None: ...
+
+
+class _Checked(NamedTuple):
+    """The content of a range, and its blocks that contradict their stored digests."""
+
+    data: bytearray
+    damaged: list[Span]
 
 
 class LaneFrames(Protocol):
@@ -86,12 +100,14 @@ class Applier:
         disk: DiskQueue,
         cached: CachedWrites | None,
         failed: Callable[[str], None],
+        expected: Callable[[Cover], Expected],
     ) -> None:
         self._volume = volume
         self._backing = backing
         self._disk = disk
         self._cached = cached
         self._failed = failed
+        self._expected = expected
         self._merger = WriteMerger()
         self._waiting: deque[ApplyJob] = deque()
         self._waiting_bytes = 0
@@ -254,8 +270,7 @@ class Applier:
             if kind is _WRITE or kind is _RESYNC_WRITE:
                 self._start_writes(job)
             elif kind is _DIGEST:
-                into = bytearray(length)
-                self._note(self._disk.read(offset, length, into, self._on_ended, [job], True))
+                self._note(self._start_comparison(job))
             else:
                 zero = self._backing.punch if job.flags & FLAG_PUNCH else self._backing.zero
                 work = partial(zero, offset, length)
@@ -269,6 +284,22 @@ class Applier:
         if self._before_sync:
             self._before_sync -= 1
         return job
+
+    def _start_comparison(self, job: ApplyJob) -> Io:
+        offset, length, coverage = job.offset, job.length, self._volume.coverage
+        cover = coverage.cover_if_any(offset, length) if coverage.is_on else None
+        if cover is None:
+            return self._disk.read(offset, length, bytearray(length), self._on_ended, [job], True)
+        work = partial(self._read_and_check, cover)
+        return self._disk.call(
+            offset, length, work, self._on_ended, [job], changes=False, holds_sync=True
+        )
+
+    def _read_and_check(self, cover: Cover) -> _Checked:
+        """Runs in a thread."""
+        data = bytearray(cover.length)
+        self._backing.preadv([data], cover.offset)
+        return _Checked(data, self._expected(cover).damaged(data))
 
     def _start_writes(self, first: ApplyJob) -> None:
         """Start a write together with the adjacent ones behind it."""
@@ -366,10 +397,15 @@ class Applier:
     def _report_compared(self, io: Io) -> None:
         job = _jobs_of(io)[0]
         peer, seq, offset, length = job.peer, job.seq, job.offset, job.length
+        data: bytearray | None = None
+        damaged: list[Span] = []
         if io.error is not None:
             self._mark_unreadable(offset, length, io.error)
-        data = None if io.error is not None else cast(bytearray, io.result)
-        self._volume.compared(peer, seq, offset, length, self._compare(data, job.payload))
+        elif isinstance(io.result, _Checked):
+            data, damaged = io.result
+        else:
+            data = cast(bytearray, io.result)
+        self._volume.compared(peer, seq, offset, length, self._compare(data, job.payload), damaged)
 
     def _compare(self, data: bytearray | None, digests: object) -> bytes:
         """Return one bit per block, set where the local digest differs from the source's."""

@@ -9,12 +9,14 @@ from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from nbdserver.disk.cached_writes import CachedWrites
+from repl.core.model.coverage import Coverage
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, Type
@@ -42,6 +44,7 @@ class Core:
     def __init__(self) -> None:
         self.maps = Bitmaps.empty(1 << 20, ("beta",))
         self.record = VolumeRecord(node_id=1, size_bytes=1 << 20)
+        self.coverage = Coverage(self.maps.uncovered, self.maps.tabled, 0)
         self.different: list[bytes] = []
         self.notes: list[str] = []
         self.applied_seqs: list[int] = []
@@ -51,7 +54,9 @@ class Core:
     def applied(self, _peer: str, seq: int) -> None:
         self.applied_seqs.append(seq)
 
-    def compared(self, _peer: str, _seq: int, _offset: int, _length: int, different: bytes) -> None:
+    def compared(
+        self, _peer: str, _seq: int, _offset: int, _length: int, different: bytes, _damaged: object
+    ) -> None:
         self.different.append(different)
 
     def may_rewrite(self, _offset: int, _length: int) -> bool:
@@ -117,7 +122,9 @@ class Bench:
         self.failures: list[str] = []
         self.queue = held_queue(self.disk, self.threads)
         at_once = CachedWrites(self.queue.order, lambda: 1.0) if cached else None
-        self.applier = Applier(self.core, self.disk, self.queue, at_once, self.failures.append)
+        self.applier = Applier(
+            self.core, self.disk, self.queue, at_once, self.failures.append, Mock()
+        )
 
     def apply(self, jobs: list[ApplyJob]) -> None:
         self.applier.apply(jobs)
