@@ -194,11 +194,19 @@ class Check:
         listed = replica.state.damaged if is_local else replica.results().damage_of(node_id).ranges
         return mask_of(self._offset, spans_within(listed, self._offset, self._length))
 
-    def _limit_repair(self, source: VerifyResult, damaged: int) -> None:
-        """Leave the unknown damage of a repair's source out: its operator has not been warned."""
-        if self._ordered is None:
-            known = self._listed_on(self._aim.source_id) | condemned_in(source)
-            self._ordered = ~damaged | known
+    def _limit_repair(self, source: VerifyResult, damaged: int, unequal: int) -> None:
+        """Leave the unlisted damage of a repair's source out: its operator has not been warned.
+
+        A full set condemns good blocks, so a condemned one is kept if all replicas agree on it.
+        Any other may be a finding of this very repair, whose check was interrupted.
+        """
+        if self._ordered is not None:
+            return
+        source_id = self._aim.source_id
+        ranges = self._replicas.replica.results().damage_of(source_id).ranges
+        listed = mask_of(self._offset, spans_within(ranges, self._offset, self._length))
+        doubted = self._listed_on(source_id) | condemned_in(source)
+        self._ordered = ~damaged | listed | doubted & ~unequal
 
     @property
     def _chosen(self) -> int:
@@ -297,9 +305,9 @@ class _Check(Check):
         good = [proof.good_here, proof.good_there]
         self._kept_listed = self._still_listed([here, there], proof.unequal, good)
         if self._peer is not None and self._aim.source_id == self._peer.node_id:
-            self._limit_repair(there, proof.damaged_there)
+            self._limit_repair(there, proof.damaged_there, proof.unequal)
         elif self._aim.source_id:
-            self._limit_repair(here, proof.damaged_here)
+            self._limit_repair(here, proof.damaged_here, proof.unequal)
         self._condemn(proof, here, there)
         if self.is_over:
             return

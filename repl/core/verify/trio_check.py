@@ -56,7 +56,7 @@ class TrioCheck(Check):
             return
         proof = judge_three(answers)
         if self._kept is not None:
-            self._limit_repair(answers[self._kept], proof.damaged[self._kept])
+            self._limit_repair(answers[self._kept], proof.damaged[self._kept], proof.unequal)
         self._condemn(proof)
         if self.is_over:
             return

@@ -12,10 +12,12 @@ from tests.e2e.disks.test_damage_in_images import go_back_to_the_image
 from tests.e2e.disks.test_listed_damage import (
     NEW,
     failing_disk_of,
+    keep_from_storing_digests,
     kill_while_held,
     remove_digest_file,
     restart_alpha_alone_after,
     restart_in_sync,
+    stored_record,
 )
 from tests.e2e.disks.test_lost_blocks import BLOCK, WITH_DIGESTS, WITHOUT_DIGESTS, remove_digests
 from tests.e2e.snapshots import steps
@@ -27,6 +29,7 @@ from tests.e2e.verify.test_damage import (
     read,
     start_covered,
     switch,
+    wait_cold,
     wait_covered,
     write,
 )
@@ -103,6 +106,28 @@ def test_a_repair_of_much_damage_copies_nothing_between_the_listed_ranges() -> N
         damage(pair.beta, at)
         verify(pair.alpha, *REPAIR, "beta", exit_status=10)
         assert block_of(pair.alpha, at) == block_at(at)
+
+
+def test_an_interrupted_repair_does_not_copy_the_damage_that_it_has_condemned() -> None:
+    at = DAMAGED[0] + BLOCK  # it lies in a joined range
+    with Pair.make((WITH_DIGESTS,)) as pair, failing_disk_of(pair.alpha) as disk:
+        list_much_damage(pair, pair.alpha)
+        pair.beta.stop()
+        remove_digest_file(pair.beta)
+        keep_from_storing_digests(pair.beta)
+        pair.beta.start()
+        pair.wait_in_sync()
+        wait_cold(*pair.nodes)
+        damage(pair.beta, at)
+        disk.hold("write")
+        verify(pair.alpha, *REPAIR, "beta", "--length", "32K", "--background")
+        disk.wait_held("write")
+        wait_for(lambda: stored_record(pair.beta).condemned, what="beta condemns its block")
+        pair.alpha.ctl_ok("disconnect", "r0")
+        disk.release()
+        pair.alpha.ctl_ok("connect", "r0")
+        pair.alpha.wait_volume(lambda v: v["verify"]["run"]["state"] != "running", "has no run")
+        assert read(pair.alpha, at) == block_at(at)
 
 
 def test_a_full_set_does_not_condemn_the_writes_between_its_ranges() -> None:

@@ -250,6 +250,19 @@ def a_repair_leaves_out_damage_of_its_source_that_is_not_listed(three: Damaged) 
 
 
 @case
+def a_repair_leaves_out_damage_of_its_source_that_is_only_condemned(three: Damaged) -> None:
+    a, b, _ = three.nodes
+    three.rot(b)
+    three.verify()
+    three.checker.plant(a, AT, 2)
+    # An interrupted check leaves that behind on a replica that lacks the digest.
+    a.turn(lambda: a.core.verification.digests.condemn([(AT, BLOCK_BYTES)]))
+    three.begin(VerifyOrder(source=a.name), a)
+    three.until(lambda: not results_of(a).running, 60.0)
+    three.expect_flaws_on(a, b)
+
+
+@case
 def a_returning_follower_does_not_make_a_repair_keep_new_damage(three: Damaged) -> None:
     a, b, c = three.nodes
     for offset in range(AT + BLOCK_BYTES, AT + 20 * BLOCK_BYTES, BLOCK_BYTES):
