@@ -3,7 +3,7 @@
 A volume's snapshots tell how far an earlier run has come:
 
 - It is blank, or has a blank `before-restore` snapshot: the restore has not been seen to end.
-- It has the bookmark of a restore, and no such snapshot: the data is there.
+- It has the bookmark of a restore, and no such snapshot: the data is there, unless it is blank.
 
 A replica that has moved lacks that bookmark. So the store keeps a record too (`descent.py`).
 
@@ -348,7 +348,37 @@ class ClusterRestore:
                 (held := mark.removeprefix(RESTORED_STEM)).removeprefix(SALVAGED_STEM)
             )
         ]
-        return restored[-1] if restored and not has_undo else None
+        if has_undo or not restored:
+            return None
+        if listing.get("unwritten_since") != RESTORED_STEM + restored[-1]:
+            self._require_not_undone(name, restored[-1].removeprefix(SALVAGED_STEM))
+        return restored[-1]
+
+    def _require_not_undone(self, name: str, backup_id: str) -> None:
+        """Raise Refused if a volume is blank although it has the bookmark of a backup with data.
+
+        A restore that is interrupted at its very end is rolled back, and leaves the bookmark.
+        """
+        if not self._is_blank(name):
+            return
+        backup = next(self._store.manifests_of([backup_id]), None)
+        if backup is None or not backup.stored_pages():
+            return
+        command = f"replctl backup restore {self._store.backend.words} {backup_id} --volume {name}"
+        raise Refused(
+            f"{name} is not restored.",
+            f"it is blank: its restore of backup {backup_id} was undone, or a client has erased it",
+            Advice(Step("to give it that backup", command, where="its primary")),
+            code="RESTORE_INTERRUPTED",
+        )
+
+    def _is_blank(self, name: str) -> bool:
+        """Only the primary can read a volume. Another node goes by the space that it takes."""
+        entry = self._entry(name) or {}
+        if entry.get("primary") == self._node:
+            return onto_volume.is_blank(Target.of(self._client, name))
+        usage = (entry.get("usage") or {}).get(entry.get("primary")) or {}
+        return usage.get("backing_bytes") == 0
 
     def _blank_undos(self, target: Target) -> list[str]:
         listed = self._client.run(SnapshotList(), target.volume)["snapshots"]

@@ -1,14 +1,17 @@
 """A restored volume changes before `restore --all` enables its services and its schedule."""
 
 import os
+from unittest import mock
 
 import pytest
 
+from repl.backup.restoring import onto_volume
 from repl.backup.store.directory import Directory
 from repl.cli.main import main
 from tests.backup.scene import back_up_together, new_store
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_restore_sets import image
+from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts
 from tests.support.daemon import CAPTURED, ROOT, finish, start, wait_for
 from tests.support.immutable import make_removable
@@ -73,6 +76,29 @@ def test_the_backups_retention_replaces_none_that_is_set_while_a_service_starts(
             may_end.touch()
             finish(command, 60)
         assert listed(alpha, "data")["settings"]["backup"]["keep"] == {"last": 50}
+
+
+def test_a_volume_whose_restore_was_undone_does_not_pass_for_restored(tmp_path):
+    store = new_store(Directory(tmp_path / "store"), None)
+    back_up_together(store, settings={"snapshot_size": 1 << 30}, data=image("a"))
+    words = ["backup", "restore", "--all", "far"]
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        # This leaves what a power cut does between the restore's snapshot and its end.
+        with mock.patch.object(onto_volume, "tidy", side_effect=KeyboardInterrupt):
+            main(["--socket", str(alpha.control), *words])
+        blank = min(steps.holders(alpha, "data"))
+        ctl(alpha, "snapshot", "rollback", "data", blank, "--confirm=data")
+        for name in steps.holders(alpha, "data"):
+            if name.startswith("before-"):
+                ctl(alpha, "snapshot", "delete", "data", name)
+        refusal = alpha.ctl(*words)
+        assert refusal.returncode
+        wait_for(lambda: nodes["beta"].ctl(*words).returncode, what="the secondary's refusal")
+        advice = refusal.stderr.rpartition("replctl ")[2].split()
+        ctl(alpha, *advice[:6], "--confirm=data")
+        ctl(alpha, *words)
+        assert any(steps.read(alpha, "data"))
 
 
 def back_up_service(node, folder):
