@@ -12,13 +12,17 @@ import json
 import os
 import secrets
 from collections.abc import Iterable
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from repl.config.settings import VolumeSettings
+from repl.core.model.snapshot_index import BACKUP
+from repl.disk.delta.files import DiskFolder
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.open import ReplicaFiles, open_replica
 from repl.disk.replica.renaming import is_made_for, other_owner
+from repl.disk.replica.snapshots.records import read_index
 from repl.messages.errors import ReplError
 from repl.messages.settings import restart
 from repl.node.supervisor.wastebasket import door, files
@@ -31,6 +35,41 @@ _NOT_ITS_BACKING: Final = (
     "BACKING_SIZE",
     "METADATA_MISMATCH",
 )
+
+
+@dataclass(frozen=True, slots=True)
+class StoredSnapshots:
+    """The snapshots of a replica that is not open."""
+
+    volume_id: int
+    size_bytes: int
+    #: The fields of each, oldest first.
+    listed: list[dict[str, Any]]
+    #: They take at least this much.
+    used_bytes: int
+
+
+def stored_snapshots(state_dir: str, node: str, volume: VolumeSettings) -> StoredSnapshots | None:
+    """Return those that a volume would get with its backing. None if none can be read."""
+    with contextlib.suppress(OSError, ReplError):
+        name = other_owner(state_dir, volume.name, volume.backing) or volume.name
+        record = files.read_record(state_dir, name)
+        if record is None or not is_made_for(state_dir, name, volume.backing):
+            return None
+        areas = files.areas_named(state_dir, volume.snapshot_dir, name, node)
+        for area in (each for each in areas if each.endswith(f"@{record.snapshots_id:016x}")):
+            index = read_index(DiskFolder(area), record.snapshots_id)
+            listed = [asdict(each) for each in index.snapshots if each.name and each.kind != BACKUP]
+            # The metadata has the later length of the delta that takes the writes.
+            live_length = record.snapshots_length if record.snapshots_serial == index.serial else 0
+            used_bytes = sum(
+                link.length if link.base else max(link.length, live_length)
+                for link in index.links
+                if link.snapshot_id
+            )
+            if listed:
+                return StoredSnapshots(record.volume_id, record.size_bytes, listed, used_bytes)
+    return None
 
 
 def mark_removed(state_dir: str, volume: VolumeSettings) -> str:

@@ -30,9 +30,10 @@ def test_a_lower_keep_deleted_spares_the_copies_that_are_there_also_after_a_rest
         assert list(alpha.backings.glob("db.*"))
 
 
-def test_the_snapshots_that_a_weaker_schedule_spares_also_stay_after_an_import():
-    with Nodes.make(2) as nodes:
-        alpha, beta = start(nodes)
+@pytest.mark.parametrize("primary", ["alpha", "gamma"])
+def test_the_snapshots_that_a_weaker_schedule_spares_also_stay_after_an_import(primary):
+    with Nodes.make(3) as nodes:
+        alpha, beta, _gamma = start(nodes)
 
         def keep(count):
             options = (f"snapshots = {{ minutely = {count} }}",)
@@ -46,6 +47,9 @@ def test_the_snapshots_that_a_weaker_schedule_spares_also_stay_after_an_import()
         old = min(steps.holders(alpha))
         keep(1)
         wait_for(lambda: not alpha.ctl("import", "r0").returncode, what="the import")
+        if primary == "gamma":
+            ctl(alpha, "move", "r0", "--from=beta", "--to=gamma")
+            ctl(alpha, "switch", "r0", "--to=gamma")
         # The schedule prunes after each snapshot, so only the second shows that it has.
         for period in ("hourly", "daily"):
             ctl(alpha, "set", "r0", f"snapshots.{period}=9", "--confirm=r0")

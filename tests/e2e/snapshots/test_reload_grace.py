@@ -56,3 +56,55 @@ def test_a_limit_below_the_snapshots_is_refused_until_they_are_deleted(served):
     assert "monday" in steps.holders(alpha)
     steps.run(alpha, SnapshotDelete(name="monday"))
     steps.run(alpha, Reload(), "")
+
+
+def rename(node, *lines):
+    """Give r0 the name `data` and these lines, and return the notes of the reload."""
+    write_options(node, *lines)
+    node.write_config(node.config_text().replace("[volumes.r0]", "[volumes.data]"))
+    return " ".join(steps.run(node, Reload(), "")["notes"])
+
+
+def remove(node):
+    node.ctl_ok("volume", "stop", "r0")
+    volumes, node.volumes = node.volumes, (VolumeSpec("other", MIB),)
+    node.write_config()
+    steps.run(node, Reload(), "")
+    node.volumes = volumes
+
+
+def stop_and_weaken(node):
+    node.ctl_ok("volume", "stop", "r0")
+    reload(node, "snapshots = { minutely = 1, hourly = 9 }")
+
+
+@pytest.mark.parametrize("close", [stop_and_weaken, remove])
+def test_the_snapshots_of_a_closed_volume_also_stay_under_its_next_name(served, close):
+    alpha = served.alpha
+    reload(alpha, "snapshots = { minutely = 9 }")
+    wait_for(lambda: len(steps.holders(alpha)) > 1, 120, "two snapshots")
+    old = min(steps.holders(alpha))
+    alpha.ctl_ok("demote", "r0")
+    for node in served.nodes:
+        close(node)
+        rename(node, "snapshots = { minutely = 1, hourly = 9 }")
+    alpha.ctl_ok("wait", "data", "--for", "in-sync")
+    alpha.promote("data")
+    wait_for(lambda: "hourly" in " ".join(steps.holders(alpha, "data")))
+    # The schedule prunes after each snapshot, so only the second shows that it has.
+    rename(alpha, "snapshots = { minutely = 1, hourly = 9, daily = 9 }")
+    wait_for(lambda: "daily" in " ".join(steps.holders(alpha, "data")))
+    assert old in steps.holders(alpha, "data")
+
+
+def test_a_removed_volume_is_not_added_with_a_limit_below_its_snapshots(served):
+    alpha = served.alpha
+    steps.write(alpha, (0, 2 * MIB))
+    steps.create(alpha, "monday")
+    steps.write(alpha, (0, 2 * MIB))
+    alpha.ctl_ok("demote", "r0")
+    remove(alpha)
+    write_options(alpha, 'snapshot_size = "1MiB"')
+    assert steps.code_of(alpha, Reload(), "") == "SNAPSHOTS_AT_STAKE"
+    reload(alpha, 'snapshot_size = "3MiB"')
+    assert "alpha" in steps.holders(alpha)["monday"]

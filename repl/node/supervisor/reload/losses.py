@@ -5,6 +5,7 @@ A reload asks for no confirmation. So a deletion that can wait does, and one tha
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,10 +16,11 @@ from repl.cluster.catalogue.model.wastebasket import DiscardCause
 from repl.config import snapshots
 from repl.config.retention import GRACE_S
 from repl.config.settings import Config, VolumeSettings
+from repl.disk.replica import renaming
 from repl.messages.errors import Refused, ReplError
 from repl.messages.expiry import NAMED_MAX
-from repl.messages.units import describe_duration, format_duration
-from repl.node.supervisor import file_work, grace
+from repl.messages.units import describe_duration, format_duration, format_size
+from repl.node.supervisor import file_work, grace, removed_volumes
 from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket import files
 
@@ -55,9 +57,14 @@ async def of_reload(before: Config, after: Config, volumes: SupervisedVolumes) -
     # A volume that the reload renames is known by its backing.
     by_backing = {each.backing: each for each in before.volumes.values()}
     for name, new in after.volumes.items():
+        if new.entry_id:
+            continue
         old = before.volumes.get(name) or by_backing.get(new.backing)
-        if old is not None and not new.entry_id:
-            losses.append(await _of_snapshots(old, new, volumes))
+        is_open = old is not None and _is_open(old.name, volumes)
+        if name not in before.volumes and not is_open:
+            losses.append(await _of_added(before, new))
+        if old is not None:
+            losses.append(await _of_snapshots(before.node.state_dir, old, new, volumes))
     return [each for each in losses if each is not None]
 
 
@@ -92,8 +99,44 @@ async def _of_wastebasket(before: Config, after: Config) -> Loss | None:
     return Loss(grace.WASTEBASKET, min(old_s, GRACE_S), _listed(names), remedy) if names else None
 
 
+def _is_open(name: str, volumes: SupervisedVolumes) -> bool:
+    return name in volumes.workers and not volumes.workers[name].last_volume()["problem"]
+
+
+async def _of_added(config: Config, new: VolumeSettings) -> Loss | None:
+    """Judge a volume that starts with the reload, by the snapshots that its backing has."""
+    node = config.node
+    found = await file_work.run(removed_volumes.stored_snapshots, node.state_dir, node.name, new)
+    if found is None:
+        return None
+    size_bytes = max(found.size_bytes, new.size_bytes)
+    limit_bytes = snapshots.limit_bytes(new.snapshot_bytes_max, size_bytes)
+    if found.used_bytes > limit_bytes or not limit_bytes:
+        names = _listed([each["name"] for each in found.listed])
+        raise Refused(
+            _REFUSED,
+            f"{new.name} has snapshots ({names}) of at least {format_size(found.used_bytes)}, and "
+            f"its snapshot_size of {format_size(limit_bytes)} would delete some of them at once",
+            f"write [volumes.{new.name}] into the files with a higher snapshot_size, then:  "
+            "replctl config reload",
+            code="SNAPSHOTS_AT_STAKE",
+        )
+    surplus = [f"{new.name}@{each}" for each in snapshots.surplus(new.snapshots, found.listed)]
+    subject = grace.snapshots_of(f"{found.volume_id:016x}")
+    remedy = f"raise the counts in the snapshots of {new.name}"
+    return Loss(subject, GRACE_S, _listed(surplus), remedy) if surplus else None
+
+
+async def _stored_subject(state_dir: str, old: VolumeSettings, new: VolumeSettings) -> str:
+    """Return the subject of a volume that cannot be asked for its id."""
+    with contextlib.suppress(OSError, ReplError):
+        if ids := await file_work.run(renaming.volume_ids, state_dir, {old.name: old.backing}):
+            return grace.snapshots_of(f"{ids[0]:016x}")
+    return grace.snapshots_of(new.name)
+
+
 async def _of_snapshots(
-    old: VolumeSettings, new: VolumeSettings, volumes: SupervisedVolumes
+    state_dir: str, old: VolumeSettings, new: VolumeSettings, volumes: SupervisedVolumes
 ) -> Loss | None:
     name = old.name
     if name not in volumes.workers:
@@ -111,8 +154,9 @@ async def _of_snapshots(
     except ReplError as error:
         cause = (error.why or error.what).rstrip(".")
         things = f"snapshots of {name} that cannot be listed now ({cause})"
+        subject = await _stored_subject(state_dir, old, new)
         # No refusal, because `snapshot_size = 0` is the way to open it without its snapshots.
-        return Loss(grace.snapshots_of(new.name), GRACE_S, things, remedy, is_smaller)
+        return Loss(subject, GRACE_S, things, remedy, is_smaller)
     held = [each for each in listing["snapshots"] if listing["node"] in each["nodes"]]
     displaced = snapshots.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
     if is_smaller and displaced:

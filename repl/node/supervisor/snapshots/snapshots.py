@@ -22,6 +22,7 @@ from repl.api.commands import (
 from repl.api.declaration import PeerCommand
 from repl.api.problems import problem_status
 from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.config.retention import GRACE_S
 from repl.config.services import SERVICES_MAX
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
@@ -346,6 +347,10 @@ class NodeSnapshots:
         """Return the surplus snapshots that no grace of a reload covers."""
         listed = listing["snapshots"]
         names = surplus(volume.snapshots, listed)
+        if 0 <= time.time() - volume.listed_s < GRACE_S:
+            # Only the nodes that had the volume in their files know of a reload before its import.
+            imported = {each["name"] for each in listed if each["made_at_s"] < volume.listed_s}
+            names = [name for name in names if name not in imported]
         if not names:
             return names
         for subject in map(grace.snapshots_of, (listing["volume_id"], volume.name)):
