@@ -328,7 +328,7 @@ class DiskDrain(
     DiskOrder,
     verb="disk-drain",
     route="POST /v1/cluster/disk-drain",
-    result="done waiting changed",
+    result="done waiting changed notes",
     runs_in=_SUPERVISOR,
 ):
     """Move all replicas off a disk, and place no replica on it."""

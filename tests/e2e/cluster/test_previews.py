@@ -99,6 +99,16 @@ def test_a_move_or_drain_within_a_node_removes_an_only_copy_only_when_confirmed(
     assert backing_on(alpha) != old and not holders(alpha)
 
 
+def test_a_drain_names_the_copy_that_stays_on_its_disk(pair):
+    alpha, beta = pair
+    take_only_on_alpha(pair)
+    drain = "disk", "drain", "alpha", str(backing_on(alpha).parent)
+    ctl(beta, *move_within(alpha), "--confirm=db")
+    (copy,) = wait_for(lambda: [it for it in kept_by(beta) if "monday" in (it["why"] or "")], 120)
+    for reply in (ctl(beta, *drain), preview_of(beta, *drain)):
+        assert copy["copy_id"] in " ".join(reply.get("notes", ()))
+
+
 def test_a_snapshot_that_gets_an_only_copy_after_the_request_stops_the_removal(pair):
     alpha, beta = pair
     old = backing_on(alpha)

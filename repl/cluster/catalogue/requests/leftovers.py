@@ -1,4 +1,4 @@
-"""The data that no drain moves: volumes in a node's files, and snapshot directories."""
+"""The data that no drain moves: volumes in a node's files, snapshot directories, kept copies."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import PurePosixPath
 
 from repl.cluster.catalogue.model.entries import NodeState, Trouble
 from repl.cluster.catalogue.model.reports import ClusterView, UsedPath
+from repl.cluster.catalogue.model.wastebasket import Worth
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -64,6 +65,24 @@ def on_disk(view: ClusterView, node: str, disk: str) -> Iterator[Trouble]:
                 _restart_advice(view, name, node),
             )
             yield _snapshots_stay(name, path, advice)
+
+
+def kept_notes(view: ClusterView, node: str, disk: str = "") -> list[str]:
+    """Return a warning if the node, or its disk, has copies in the wastebasket that stay."""
+    reports = view.reports[node].wastebasket if node in view.reports else ()
+    staying = [
+        f"{each.kept.name} ({each.kept.id:016x})"
+        for each in reports
+        if each.trouble is not None and each.kept.worth is not Worth.MISSING
+        if not disk or _lies_on(view, node, disk, UsedPath("backing", each.kept.backing, ()))
+    ]
+    if not staying:
+        return []
+    place = f"{disk} on {node}" if disk else node
+    return [
+        f"Copies in the wastebasket stay on {place}, and may have data that no volume has: "
+        f"{', '.join(staying)}. Before you give it up, see why they stay:  replctl list --deleted"
+    ]
 
 
 def _restart_advice(view: ClusterView, name: str, node: str) -> Advice:

@@ -28,6 +28,7 @@ from repl.cluster.catalogue.requests import (
     expiry,
     group_requests,
     imports,
+    leftovers,
     orders,
 )
 from repl.cluster.catalogue.requests.consequences import ChangeSettings, Seen
@@ -567,11 +568,13 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
             await previews.confirm_drain(participant, decide, is_confirmed=command.confirm)
         _entry, is_changed = await ordering.change(participant, decide)
         await ordering.try_again_on(participant, node)
-    _view, lags = await ordering.wait(
+    view, lags = await ordering.wait(
         participant, command.wait_s, lambda view: effects.of_node_state(view, node, state)
     )
     absence = _ABSENCES.get(state)
     notes = leaving_notes(participant.host.voters(), node, absence) if absence else []
+    if state in (NodeState.EVACUATED, NodeState.REMOVED) and not lags:
+        notes = [*notes, *leftovers.kept_notes(view, node)]
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 

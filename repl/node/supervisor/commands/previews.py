@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from repl.cluster.catalogue.model.entries import NodeEntry, NodeState, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.placement import rebuilding
-from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests import consequences, leftovers
 from repl.cluster.catalogue.requests.consequences import (
     CancelMove,
     ChangeSettings,
@@ -170,7 +170,8 @@ async def of_drain(
             participant, view, [(each, Untouched(each.name)) for each in served]
         )
     moves = consequences.moves_from(view, node.name, path)
-    return await _of_volumes(participant, view, [(each.volume, each) for each in moves])
+    moved = await _of_volumes(participant, view, [(each.volume, each) for each in moves])
+    return moved + Preview(notes=tuple(leftovers.kept_notes(view, node.name, path)))
 
 
 async def _only_copies(
