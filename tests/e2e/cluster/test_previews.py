@@ -109,6 +109,12 @@ def test_a_drain_names_the_copy_that_stays_on_its_disk(pair):
         assert copy["copy_id"] in " ".join(reply.get("notes", ()))
 
 
+def test_a_drain_names_no_copy_whose_volume_has_all_its_data(pair):
+    alpha, beta = pair
+    disk = str(backing_on(alpha).parent)
+    assert not ctl(beta, "disk", "drain", "alpha", disk, "--in-place")["notes"]
+
+
 def test_a_snapshot_that_gets_an_only_copy_after_the_request_stops_the_removal(pair):
     alpha, beta = pair
     old = backing_on(alpha)

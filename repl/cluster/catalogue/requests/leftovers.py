@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 
 from repl.cluster.catalogue.model.entries import NodeState, Trouble
-from repl.cluster.catalogue.model.reports import ClusterView, UsedPath
-from repl.cluster.catalogue.model.wastebasket import Worth
+from repl.cluster.catalogue.model.reports import ClusterView, KeptReport, UsedPath
+from repl.cluster.catalogue.model.wastebasket import DiscardCause, Worth
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -73,7 +73,7 @@ def kept_notes(view: ClusterView, node: str, disk: str = "") -> list[str]:
     staying = [
         f"{each.kept.name} ({each.kept.id:016x})"
         for each in reports
-        if each.trouble is not None and each.kept.worth is not Worth.MISSING
+        if _may_be_needed(view, each)
         if not disk or _lies_on(view, node, disk, UsedPath("backing", each.kept.backing, ()))
     ]
     if not staying:
@@ -83,6 +83,18 @@ def kept_notes(view: ClusterView, node: str, disk: str = "") -> list[str]:
         f"Copies in the wastebasket stay on {place}, and may have data that no volume has: "
         f"{', '.join(staying)}. Before you give it up, see why they stay:  replctl list --deleted"
     ]
+
+
+def _may_be_needed(view: ClusterView, copy: KeptReport) -> bool:
+    if copy.trouble is None or copy.kept.worth is Worth.MISSING:
+        return False
+    volume = view.catalogue.volumes.get(copy.kept.entry_id)
+    is_retired = copy.kept.cause is DiscardCause.RETIRED
+    if copy.trouble.is_final or copy.undo_versions or volume is None or not is_retired:
+        return True
+    # Every move leaves a copy that stays until its node has seen the volume in sync again.
+    reports = (view.report_of(volume.name, each) for each in volume.replicas)
+    return not any(each is not None and each.is_in_sync for each in reports)
 
 
 def _restart_advice(view: ClusterView, name: str, node: str) -> Advice:
