@@ -340,7 +340,7 @@ class ClusterRestore:
             has_undo = self._client.volume(name)["role"] != "primary" or bool(
                 self._blank_undos(Target.of(self._client, name))
             )
-        restored = [
+        restored: list[str] = [
             held
             for mark, snapshot_id in listing["bookmarks"].items()
             if snapshot_id in listing.get("restored", ())
