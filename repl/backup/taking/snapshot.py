@@ -237,9 +237,7 @@ def _prepare(client: Client, volume: str) -> None:
         raise Refused(
             f"{volume} is not backed up on this node.",
             "its replica is the follower, which cannot know whether it still gets every write",
-            Step(
-                "repeat the command without --here, once a node serves it", f"replctl list {volume}"
-            ),
+            Step("repeat the command on its primary, once it has one", f"replctl list {volume}"),
             code="BACKUP_ON_FOLLOWER",
         )
     if status.get("standby"):

@@ -168,7 +168,7 @@ CODES = {
     ),
     "BACKUP_ON_FOLLOWER": Code(
         error="Of three replicas, only the primary and the secondary make backups.",
-        remedy="Run the command without `--here`, while a node serves the volume.",
+        remedy="Run the command on the volume's primary, or on any node without `--here`.",
     ),
     "IS_STANDBY": Code(
         error="The volume is a standby, which only takes the backups that it follows.",
