@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -29,7 +30,7 @@ from repl.config.services import (
     other_mounts,
 )
 from repl.messages.errors import ReplError
-from repl.messages.steps import Advice
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.group import WAITING, Group
@@ -163,6 +164,8 @@ class Runner:
         self._kept: list[Service] = []
         #: Those that were stopped after a later one had failed to, and are not closed yet.
         self._outlived: set[Service] = set()
+        #: The `survivors` of which the last start has told the operator.
+        self._told_survivors: list[Service] = []
         self._is_cut_off = False
         self._is_attended = False
         #: The failure of the last stop. `_next_stop`, the duty or a caller has it repeated.
@@ -256,6 +259,26 @@ class Runner:
         return bool(self._started)
 
     @property
+    def survivors(self) -> list[Service]:
+        """The programs that may still run, although a mount or a device before them is gone.
+
+        The data may have changed since, and they would overwrite it with what they remember.
+        """
+        in_doubt = (State.UNKNOWN, State.STOPPING)
+        return [
+            each
+            for each, state in self._started.items()
+            if state in in_doubt
+            and isinstance(each, (UnitService, CommandService))
+            and self._lacks_data(each)
+        ]
+
+    def _lacks_data(self, service: Service) -> bool:
+        """Return whether a mount or a device before it is stopped. An unlisted one comes last."""
+        earlier = itertools.takewhile(lambda each: each is not service, self.services)
+        return any(isinstance(e, AttachedService) and e not in self._started for e in earlier)
+
+    @property
     def is_down(self) -> bool:
         """Whether the services should run here, and a restart has not helped or would not."""
         if self.duty is not Duty.RUN or self.holds - {StopReason.DEMOTION}:
@@ -338,6 +361,7 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
+            self._told_survivors = []
             self._forget_undoing()
             self._note_unwatched()  # on the next primary
             self._has_given_up = self._is_repeating = False
@@ -549,7 +573,7 @@ class Runner:
         if is_first and await self._has_lost_device():
             self._must_restart = True
             return
-        if not await self._is_group_ready():
+        if not self._are_survivors_gone() or not await self._is_group_ready():
             return
         for service in self.services:
             if self.state_of(service) is not State.RUNNING and not await self._start(service):
@@ -557,6 +581,20 @@ class Runner:
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
+
+    def _are_survivors_gone(self) -> bool:
+        """Give up if a mount would appear under a program, unless an operator has ended that."""
+        told, self._told_survivors = self._told_survivors, self.survivors
+        survivors = self._told_survivors
+        if not survivors or (self._is_attended and survivors == told):
+            self._told_survivors = []
+            return True
+        names = " and ".join(each.name for each in survivors)
+        why = "it has not stopped since its data was taken away, and could overwrite newer data"
+        start = f"replctl services start {self._site.volume}"
+        step = Step(f"end all processes of {names}, then", start, node=self._site.node)
+        self._give_up(survivors[0], survivors[0].failure("start", why, step))
+        return False
 
     async def _is_group_ready(self) -> bool:
         """Wait briefly for the other volumes that are to be mounted. No service starts without."""
@@ -659,6 +697,8 @@ class Runner:
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
             self._enter(service, State.STOPPED)
         self._stop_error = first_error
+        if self.survivors:
+            self._must_restart = True  # the next start tries their stop first
         if self.error is None or self._is_stop_failure:
             self.error, self.error_time_s, self._is_stop_failure = first_error, time.time(), True
         if first_error is None:

@@ -446,6 +446,12 @@ class Switch:
         if outdated := self._runner.outdated_list:
             what = f"Cannot switch {self._volume} to {self._site.node}."
             raise Refused(what, outdated.why, outdated.advice, code="SERVICE_UNAVAILABLE")
+        if survivors := self._runner.survivors:
+            node = self._site.node
+            what = f"Cannot switch {self._volume} to {node}."
+            why = f"{survivors[0].name} has not stopped there, and could overwrite newer data"
+            step = Step("make its stop succeed, or reboot the node", node=node)
+            raise Refused(what, why, step, code="SERVICE_UNAVAILABLE")
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = error.advice.on(self._site.node)
