@@ -1,5 +1,6 @@
 """A service that has failed to stop remembers data which the peer has changed since."""
 
+import contextlib
 import shlex
 import subprocess
 
@@ -16,6 +17,7 @@ cd "$(dirname "$0")"
 case $2 in
     start)  test -e memory || { touch "$1/rows" && cp "$1/rows" memory; } ;;
     stop)   test ! -e stuck && rm -f memory ;;
+    monitor) test ! -e hung ;;
     commit) echo "$3" >>memory && cp memory "$1/rows" && sync -f "$1/rows" ;;
 esac
 """
@@ -42,29 +44,37 @@ def promote_and_await_start(node):
     wait_for(has_decided)
 
 
-@pytest.fixture
-def pair():
-    """alpha's server has not stopped, and beta's has added a row since."""
+@contextlib.contextmanager
+def serving_pair():
     with attaching_pair() as pair:
-        alpha, beta = pair.nodes
+        alpha = pair.alpha
         for node in pair.nodes:
-            configure(node, f"mount:{mount_point(node)}", f"command:{shlex.join(words(node))}")
+            server = {"service": f"command:{shlex.join(words(node))}", "monitor": True}
+            configure(node, f"mount:{mount_point(node)}", server)
             (node.folder / "server").write_text(PROGRAM)
             (node.folder / "server").chmod(0o755)
         pair.start_in_sync()
         alpha.ctl_ok("mount", "r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4")
         commit(alpha, "first")
-        (alpha.folder / "stuck").touch()
-        alpha.ctl("demote", "r0", "--drop-clients")
-        wait_services(alpha, "failed")
-        beta.promote("r0")
-        commit(beta, "second")
         try:
             yield pair
         finally:
             (alpha.folder / "stuck").unlink(missing_ok=True)
             for node in pair.nodes:
                 node.stop()
+
+
+@pytest.fixture
+def pair():
+    """alpha's server has not stopped, and beta's has added a row since."""
+    with serving_pair() as pair:
+        alpha, beta = pair.nodes
+        (alpha.folder / "stuck").touch()
+        alpha.ctl("demote", "r0", "--drop-clients")
+        wait_services(alpha, "failed")
+        beta.promote("r0")
+        commit(beta, "second")
+        yield pair
 
 
 def test_no_switch_goes_to_a_node_on_which_a_service_has_not_stopped(pair):
@@ -93,3 +103,23 @@ def test_operator_starts_a_service_that_was_ended_by_hand_although_its_stop_fail
     (alpha.folder / "memory").unlink()
     alpha.ctl_ok("services", "start", "r0")
     assert commit(alpha, "third") == ["first", "second", "third"]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_hung_service_that_was_handed_over_is_stopped_before_its_next_start(is_restarted):
+    with serving_pair() as pair:
+        alpha, beta = pair.nodes
+        for trouble in ("stuck", "hung"):
+            (alpha.folder / trouble).touch()
+        wait_services(alpha, "failed")
+        wait_for(lambda: not mount_point(alpha).is_mount(), 90)
+        beta.ctl_ok("switch", "r0", "--to", "beta")
+        commit(beta, "second")
+        for trouble in ("stuck", "hung"):
+            (alpha.folder / trouble).unlink()
+        if is_restarted:
+            alpha.stop()
+            alpha.start()
+            pair.wait_in_sync()
+        wait_for(lambda: beta.ctl_ok("--json", "switch", "r0", "--to", "alpha"))
+        assert commit(alpha, "third") == ["first", "second", "third"]

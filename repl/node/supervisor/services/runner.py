@@ -65,6 +65,7 @@ FORGET_PAUSES_S: Final = (120.0, 1920.0)
 #: The errors that the peer would meet too, so that they make no node unfit.
 BLAMELESS_CODES: Final = ("UNFORMATTED", WAITING)
 
+_PROGRAMS: Final = (UnitService, CommandService)
 _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "mount": MountService,
     "device": DeviceService,
@@ -164,7 +165,9 @@ class Runner:
         self._kept: list[Service] = []
         #: Those that were stopped after a later one had failed to, and are not closed yet.
         self._outlived: set[Service] = set()
-        #: The `survivors` of which the last start has told the operator.
+        #: Programs that ran, failed and did not stop. They pin no volume, but may wake up again.
+        self._abandoned: list[Service] = []
+        #: The survivors of which the last start has told the operator.
         self._told_survivors: list[Service] = []
         self._is_cut_off = False
         self._is_attended = False
@@ -268,9 +271,7 @@ class Runner:
         return [
             each
             for each, state in self._started.items()
-            if state in in_doubt
-            and isinstance(each, (UnitService, CommandService))
-            and self._lacks_data(each)
+            if state in in_doubt and isinstance(each, _PROGRAMS) and self._lacks_data(each)
         ]
 
     def _lacks_data(self, service: Service) -> bool:
@@ -440,7 +441,7 @@ class Runner:
             old[same].settings = settings[same]
             same += 1
         if any(each in self._started for each in old[:same]):
-            self._leftovers.save([each.settings for each in self._started])
+            self._save_leftovers()
         self.services = old[:same] + [self._make(each) for each in settings[same:]]
         if same < len(old):
             kept = self._kept if self._must_restart else old
@@ -573,6 +574,7 @@ class Runner:
         if is_first and await self._has_lost_device():
             self._must_restart = True
             return
+        await self._stop_abandoned()
         if not self._are_survivors_gone() or not await self._is_group_ready():
             return
         for service in self.services:
@@ -582,13 +584,21 @@ class Runner:
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
 
+    async def _stop_abandoned(self) -> None:
+        for service in self._abandoned.copy():
+            with contextlib.suppress(ReplError):
+                await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
+                service.has_run = False
+                self._abandoned.remove(service)
+                self._save_leftovers()
+
     def _are_survivors_gone(self) -> bool:
         """Give up if a mount would appear under a program, unless an operator has ended that."""
-        told, self._told_survivors = self._told_survivors, self.survivors
-        survivors = self._told_survivors
-        if not survivors or (self._is_attended and survivors == told):
-            self._told_survivors = []
+        survivors = [*self.survivors, *filter(self._lacks_data, self._abandoned)]
+        if not survivors or (self._is_attended and survivors == self._told_survivors):
+            self._told_survivors, self._abandoned = [], []
             return True
+        self._told_survivors = survivors
         names = " and ".join(each.name for each in survivors)
         why = "it has not stopped since its data was taken away, and could overwrite newer data"
         start = f"replctl services start {self._site.volume}"
@@ -634,6 +644,7 @@ class Runner:
             if service in self.services and not self._reject_if_on_trial(service, error):
                 self._give_up(service, error)
             return False
+        service.has_run = True
         self._enter(service, State.RUNNING)
         self._emit("SERVICE_STARTED", f"{service.name} is started", service=service.name)
         return True
@@ -693,7 +704,10 @@ class Runner:
                     if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
                         break  # the demotion is called off, and the rest keeps running
                     continue
+                if service.has_run and isinstance(service, _PROGRAMS):
+                    self._abandoned.append(service)
             else:
+                service.has_run = False
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
             self._enter(service, State.STOPPED)
         self._stop_error = first_error
@@ -705,7 +719,7 @@ class Runner:
             self._next_stop.reset()
         else:
             self._next_stop.start()
-        while self._outlived and not (has_survivor or self._started):
+        while self._outlived and not (has_survivor or self._started or self._abandoned):
             await _close(self._outlived.pop())
 
     async def _cut_off(self) -> None:
@@ -729,8 +743,11 @@ class Runner:
             if all(each in self.services for each in self._started):
                 order = [each for each in self.services if each in self._started]
                 self._started = {each: self._started[each] for each in order}
-            self._leftovers.save([each.settings for each in self._started])
+            self._save_leftovers()
         self._notify()
+
+    def _save_leftovers(self) -> None:
+        self._leftovers.save([each.settings for each in (*self._started, *self._abandoned)])
 
     # Watching.
 

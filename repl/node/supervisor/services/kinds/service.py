@@ -32,6 +32,8 @@ class Service(ABC):
         self.name = settings.name
         #: The next `stop` must use force if the service is busy.
         self.must_force = False
+        #: It has started, and no stop has succeeded since.
+        self.has_run = False
         #: A later service has failed to stop before the next `stop`, and may keep running.
         self.is_outlived = False
         #: The next `start` finds the service started, perhaps with later ones on top of it.
