@@ -19,7 +19,7 @@ left out and listed as lost.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -32,7 +32,7 @@ from repl.core.model.states import Phase
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.trims import send_zeroes
 from repl.core.replication.writes import ClientWrites
-from repl.core.resync import listed, recovery, resuming
+from repl.core.resync import listed, old_target, recovery, resuming
 from repl.core.resync.pace import Pace
 from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
@@ -138,8 +138,9 @@ class Source:
         self.zeroed_chunks = 0
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
-        #: DIGEST frames that await a reply: sequence number → (offset, length).
-        self._asked: dict[int, tuple[int, int]] = {}
+        #: DIGEST frames that await a reply: sequence number → (offset, length, the mask of the
+        #: blocks that are copied even if they are equal).
+        self._asked: dict[int, tuple[int, int, int]] = {}
         #: Ranges as (seq, offset, length) that are in sync once the target is durable up to seq.
         self._equal: deque[tuple[int, int, int]] = deque()
         self._cleared_durable = 0
@@ -465,7 +466,9 @@ class Source:
             assert digests is not None
             seq = self._peer.send_numbered(Type.DIGEST, chunk.offset, chunk.length, 0, digests)
             self._sent(seq, chunk.length, len(digests))
-            self._asked[seq] = (chunk.offset, chunk.length)
+            is_full = self.action is Action.FULL_SOURCE  # its target has dropped all digests
+            doubted = 0 if is_full else old_target.doubted(self._peer, chunk.offset, digests)
+            self._asked[seq] = (chunk.offset, chunk.length, doubted)
         else:
             seq = self._peer.send_numbered(Type.RESYNC_WRITE, chunk.offset, chunk.length, 0, number)
             self._sent(seq, chunk.length, chunk.length)
@@ -750,21 +753,27 @@ class Source:
         asked = self._asked.pop(seq, None)
         if asked is None:
             raise PeerError("DIFFERENT: it answers no digest")
-        offset, length = asked
+        offset, length, doubted = asked
         shift = self._copy.block_shift
         blocks = (length + (1 << shift) - 1) >> shift
         if len(bits) != (blocks + 7) >> 3:
             raise PeerError("DIFFERENT: it does not fit the chunk")
-        end, differing = offset + length, 0
-        for differs, first, last in runs_of(bits, blocks):
-            start = offset + (first << shift)
-            size = min(end, offset + (last << shift)) - start
+
+        def spans(mask: int) -> Iterator[tuple[bool, int, int]]:
+            for is_set, first, last in runs_of(mask.to_bytes(len(bits), "little"), blocks):
+                start = first << shift
+                yield is_set, offset + start, min(length, last << shift) - start
+
+        unequal = int.from_bytes(bits, "little") & (1 << blocks) - 1
+        differing = unequal.bit_count()
+        for differs, start, size in spans(unequal):
             self._peer.progress.compared(start, size, differs)
             if differs:
-                self._copy.mark(start, size)
                 # The last backup may have the target's bytes.
                 self._peer.volume.gate.mark_only(start, size)
-                differing += last - first
+        for is_copied, start, size in spans(unequal | doubted):
+            if is_copied:
+                self._copy.mark(start, size)
             else:
                 self._equal.append((seq, start, size))
         self._differing_share += (differing / blocks - self._differing_share) / 4

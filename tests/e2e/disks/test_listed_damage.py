@@ -690,9 +690,13 @@ def test_a_block_stays_readable_if_its_parts_reach_a_target_that_condemns_it(
         assert read(pair.alpha, CUT) == written
 
 
+@pytest.mark.parametrize("is_beta_older", [False, True])
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_zeroes_stay_readable_if_damage_has_left_them_on_the_target_too(is_listed: bool) -> None:
+def test_zeroes_stay_readable_if_damage_has_left_them_on_the_target_too(
+    is_listed: bool, is_beta_older: bool
+) -> None:
     with Pair.make((WITH_DIGESTS,)) as pair:
+        pair.beta.root = released_tree(RELEASE_0_5) if is_beta_older else ROOT
         start_covered(pair)
         wait_cold(*pair.nodes)
         damage(pair.beta, UNSAMPLED, bytes(BLOCK))

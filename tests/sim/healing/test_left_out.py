@@ -5,7 +5,9 @@ from unittest import mock
 import pytest
 
 from repl.core import stalls
+from repl.core.handshake import hello
 from repl.core.model import condemned
+from repl.core.model.coverage import Coverage
 from repl.core.model.pins import Trust
 from repl.core.resync.source import Source
 from tests.sim import node as nodes
@@ -188,3 +190,11 @@ def test_a_block_is_served_once_a_client_has_written_what_its_damage_shows_on_th
         pair.until(pair.world.established)
         pair.scenario.run(120.0)  # the background pass checks the block
         assert not pair.fetch().lost
+
+
+def test_zeroes_are_served_although_a_target_of_0_5_calls_its_damage_equal() -> None:
+    with (
+        mock.patch.object(hello, "DIGESTS_LEVEL", 0),
+        mock.patch.object(Coverage, "with_damage", lambda _self, _at, _size, bits, _damaged: bits),
+    ):
+        test_a_block_is_served_once_a_client_has_written_what_its_damage_shows_on_the_target()
