@@ -81,9 +81,10 @@ class Trims:
         for offset, length in parts:
             assert position <= offset < offset + length <= end
             position = offset + length
-        if volume.gate.saves:
-            # A hole that has a digest may be damage, which the save must find.
-            parts = joined(parts + volume.coverage.digested(write.offset, write.length))
+        # A hole that has a digest may be damage. Its trim then changes the peer, and the digest
+        # must not survive a crash. A snapshot's save must find that damage too.
+        if digested := volume.coverage.digested(write.offset, write.length):
+            parts = joined(parts + digested)
         for start, stop, _ in overlapping(volume.listed, write.offset, end):
             # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
             start = max(start, write.offset)

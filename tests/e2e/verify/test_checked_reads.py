@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_damage import (
     BLOCK,
     DATA,
@@ -14,6 +15,7 @@ from tests.e2e.verify.test_damage import (
     block_of,
     read,
     start_covered,
+    wait_cold,
 )
 from tests.e2e.verify.test_verify import UNSAMPLED, damage
 from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
@@ -65,6 +67,40 @@ def test_data_that_has_become_a_hole_is_healed(small_pair):
     hole = f"--offset={UNSAMPLED}", f"--length={16 * BLOCK}"
     subprocess.run(["fallocate", "--punch-hole", *hole, alpha.backing()], check=True)
     assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+def zero_a_hole_that_is_damage(node):
+    hole = f"--offset={UNSAMPLED}", f"--length={BLOCK}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, node.backing()], check=True)
+    with connected(node) as client:
+        client.zero(BLOCK, UNSAMPLED)
+        client.flush()
+
+
+@slow
+@default_cache_only
+def test_a_heal_does_not_undo_the_zeroing_of_a_hole_that_was_damage(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    wait_cold(*small_pair.nodes)
+    lose_beta(small_pair)
+    zero_a_hole_that_is_damage(alpha)
+    small_pair.beta.start()
+    small_pair.wait_in_sync()
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == bytes(BLOCK)
+
+
+@slow
+@default_cache_only
+def test_a_zeroed_hole_that_was_damage_is_readable_after_a_crash(small_pair):
+    start_covered(small_pair)
+    wait_cold(*small_pair.nodes)
+    zero_a_hole_that_is_damage(small_pair.alpha)
+    for node in small_pair.nodes:
+        node.kill()
+    small_pair.start_in_sync(primary=small_pair.alpha)
+    assert read(small_pair.alpha, UNSAMPLED) == bytes(BLOCK)
 
 
 @slow

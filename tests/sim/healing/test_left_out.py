@@ -198,3 +198,17 @@ def test_zeroes_are_served_although_a_target_of_0_5_calls_its_damage_equal() -> 
         mock.patch.object(Coverage, "with_damage", lambda _self, _at, _size, bits, _damaged: bits),
     ):
         test_a_block_is_served_once_a_client_has_written_what_its_damage_shows_on_the_target()
+
+
+def test_the_trim_of_a_hole_that_is_damage_reaches_a_secondary_that_was_away() -> None:
+    with paired() as pair:
+        pair.lose_secondary()
+        disk = disk_of(pair.primary)
+        for place in range(AT, AT + BLOCK_BYTES, SECTOR_BYTES):
+            disk.plant(place, Flaw(bytes(SECTOR_BYTES), 0, is_exposed=False))
+        disk.allocated[AT // BLOCK_BYTES] = 0
+        (op,) = seeds.ask(pair.scenario, [(OpKind.TRIM, AT, BLOCK_BYTES)], 30.0)
+        assert op.acked
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        assert not any(disk_of(pair.secondary).shown(AT, BLOCK_BYTES))
