@@ -186,7 +186,43 @@ def test_the_activation_of_a_snapshot_outwaits_a_failover(storage, template_daem
     cut_off = (200, {"role": "secondary", "peers": [peer]})
     promoted = (200, {"role": "primary", "peers": []})
     template_daemon.on("GET", "/v1/volumes/a", cut_off, cut_off, promoted)
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(100))
     assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
+
+
+def monday_of(made_at_s):
+    return 200, {"snapshots": [{"name": "monday", "id": "5", "made_at_s": made_at_s}]}
+
+
+@pytest.fixture
+def monday_daemon(storage, template_daemon):
+    """Proxmox has taken the snapshot `monday` at the time 100."""
+    template_daemon.on("GET", "/v1/volumes/a", (200, {"role": "primary", "peers": []}))
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(100))
+    storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
+    return template_daemon
+
+
+def test_an_earlier_snapshot_with_the_same_name_is_not_activated(storage, monday_daemon):
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(99))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+def test_a_later_one_is_because_release_0_5_may_have_taken_it(storage, monday_daemon):
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(101))
+    assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
+
+
+def test_the_time_of_another_volumes_snapshot_does_not_count(storage, monday_daemon):
+    undeleted = {"name": "a", "id": "2", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
+    monday_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [undeleted]}))
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(99))
+    assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
+
+
+def test_the_deletion_of_the_last_snapshot_leaves_no_record(storage, monday_daemon, tmp_path):
+    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "monday")
+    assert not list((tmp_path / "proxmox-records").iterdir())
 
 
 def test_a_start_outwaits_the_force_detach_of_an_unused_device(storage, template_daemon, tmp_path):
@@ -207,6 +243,7 @@ def unsynced_daemon(tmp_path):
     with FakeDaemon(tmp_path) as daemon:
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
         daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"doubt": "its sync is slow"}))
+        daemon.on("GET", "/v1/volumes/a/snapshots", LISTING)
         daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
         daemon.on("GET", "/v1/volumes/a", (200, {"holder": {"node": "alpha", "number": 1}}))
         daemon.on("POST", "/v1/failed-devices", (200, {"open": {}}))

@@ -22,7 +22,7 @@ from tests.e2e.proxmox.scene import (
     write,
 )
 from tests.support.daemon import wait_for
-from tests.support.listing import cluster_of, wait_healthy, wait_listed
+from tests.support.listing import cluster_of, ctl, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.proxmox import Storage
 from tests.support.released import RELEASE_0_4, RELEASE_0_5, released_tree
@@ -78,19 +78,65 @@ def test_a_suspended_task_does_not_roll_back_a_second_time(site, alpha):
     assert read(alpha.activate(disk)) == b"later"
 
 
-def test_no_clone_gets_an_earlier_snapshot_from_a_node_that_has_missed_the_present_one(site, alpha):
+@pytest.fixture
+def missed(site, alpha):
+    """A disk whose snapshot `monday` was replaced while beta was away. Now only beta runs."""
     guest = site.new_guest()
     disk = alpha.alloc(guest)
     wait_healthy(site.nodes["alpha"], disk)
     alpha.on_disk("volume_snapshot", disk, "monday")
     site.nodes["beta"].kill()
+    time.sleep(1)  # a snapshot's time is in whole seconds
     alpha.on_disk("volume_snapshot_delete", disk, "monday")
     alpha.on_disk("volume_snapshot", disk, "monday")
     site.nodes["alpha"].kill()
     site.nodes.start(site.nodes["beta"])
     site.place(guest, "beta")
-    error = refusal(site.storage("beta").clone, disk, site.new_guest("beta"), "monday")
+    return disk
+
+
+def test_no_clone_gets_an_earlier_snapshot_from_a_node_that_has_missed_the_present_one(
+    site, missed
+):
+    error = refusal(site.storage("beta").clone, missed, site.new_guest("beta"), "monday")
     assert error.code == "SNAPSHOT_NOT_HELD"
+
+
+def test_nor_if_the_primary_has_died_since_the_activation(site, missed):
+    call = ("clone_image", missed, site.new_guest("beta"), "monday")
+    assert refusal(site.storage("beta").on_disk, *call).code == "SNAPSHOT_NOT_HELD"
+
+
+def test_such_a_node_reports_no_deletion_of_the_present_snapshot(site, missed):
+    error = refusal(site.storage("beta").on_disk, "volume_snapshot_delete", missed, "monday")
+    assert error.code == "SNAPSHOT_NOT_HELD"
+
+
+def test_an_earlier_snapshot_that_outlives_the_present_one_does_not_pass_for_it(site, missed):
+    beta = site.storage("beta")
+    wait_for(lambda: ctl(site.nodes["beta"], "promote", missed, "--lose-data", missed))
+    calls = [
+        ("volume_rollback_is_possible", missed, "monday"),
+        ("volume_snapshot_rollback", missed, "monday"),
+        ("clone_image", missed, site.new_guest("beta"), "monday"),
+    ]
+    errors = [refusal(beta.on_disk, *each) for each in calls]
+    errors.append(refusal(beta.activate, missed, "monday"))
+    assert {each.code for each in errors} == {"NO_SUCH_SNAPSHOT"}
+
+
+def test_a_suspended_clone_gets_no_other_snapshot_with_that_name(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    fifo = str(alpha.lock_folder / "clone.fifo")
+    os.mkfifo(fifo)
+    call = ("clone_image", alpha.config, alpha.name, disk, site.new_guest(), "monday")
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(refusal, alpha.call, *call, pauses_before="create", pauses_at=[fifo])
+        with paused_at(fifo):
+            alpha.on_disk("volume_snapshot_delete", disk, "monday")
+            alpha.on_disk("volume_snapshot", disk, "monday")
+        assert "is not the one" in str(task.result())
 
 
 def test_without_etcd_disks_are_listed_and_deactivated_but_not_deleted(site, alpha):

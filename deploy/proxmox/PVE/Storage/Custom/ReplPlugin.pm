@@ -28,8 +28,8 @@ use PVE::Storage::Custom::Repl::Daemon qw(
     checked fail has_code is_interruption number open_device patiently refuse_old_daemon unless_code
 );
 use PVE::Storage::Custom::Repl::Files qw(
-    guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
-    with_lock_of
+    guarded_task_link random_hex record_time record_undos recorded_times recorded_undos replace_link
+    targets_of_tasks task_link with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
@@ -569,7 +569,9 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
         fail('USAGE', "$volname has no linked clones.", $why, 'make a full clone, with --full');
     }
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_disk($daemon, $storeid, $volname));
+    my $disk = current_disk($daemon, $storeid, $volname);
+    my $volume = volume_of($disk);
+    $daemon->note_source_id(snapshot_to_read($daemon, $disk, $snapname)->{id}) if $snapname;
     my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
     my $snapshot = $snapname || take_temporary($daemon, $volume, 'clone');
     my $source = with_snapshot($volume, $snapshot);
@@ -660,11 +662,12 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
         if (!$options{is_pinned}) {
             is_new($disk) ? require_checked_copy($disk) : require_saved($daemon, $disk);
         }
-        await_primary($daemon, $disk) if $snapname;
+        my $snapshot = $snapname && snapshot_to_read($daemon, $disk, $snapname);
         my $name = with_snapshot(volume_of($disk), $snapname);
         pin($daemon, volume_of($disk), $name) if $options{is_pinned};
         $snapname ? attach_snapshot($daemon, $name) : attach_disk($daemon, $disk);
         $daemon->require_same_volume(volume_of($disk));
+        $daemon->require_same_snapshot($name, $snapshot->{id}) if $snapshot;
         $daemon->keep_device($name) if $options{is_pinned} && !$snapname && is_for_container();
         watch_writes($scfg, $disk, $options{is_pinned}) if !$snapname;
         return $daemon->device_path($name);
@@ -683,15 +686,20 @@ sub attach ($storeid, $scfg, $volname, $snapname, %options) {
     return patiently($ACTIVATE_WAIT_S, [@UNSETTLED, 'ATTACH_BUSY', 'NOT_ATTACHED'], $prepare);
 }
 
-# A replica that was away may have an earlier snapshot under the name that Proxmox asks for. Each
-# clone, backup and export of a snapshot begins with its activation.
+# Return the entry of the snapshot that Proxmox means. The caller must then go by its id.
+sub snapshot_to_read ($daemon, $disk, $snapname) {
+    await_primary($daemon, $disk);
+    return require_snapshot($daemon, $disk, snapshot_name($snapname));
+}
+
+# A replica that was away may lack a snapshot, or have an earlier one under its name.
 sub await_primary ($daemon, $disk) {
     my $volume = volume_of($disk);
     my $require = sub {
         my $status = $daemon->get("volumes/$volume");
         my @connected = grep { $_->{connection_state} eq 'connected' } $status->{peers}->@*;
         return if any { ($_->{role} // '') eq 'primary' } $status, @connected;
-        my $what = "The snapshots of $disk->{volname} cannot be read now.";
+        my $what = "The snapshots of $disk->{volname} cannot be used now.";
         my $why = 'its replica reaches no primary, and may have missed the latest ones';
         return fail('SNAPSHOT_NOT_HELD', $what, $why, "replctl status $volume");
     };
@@ -1126,6 +1134,11 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
         require_synced($daemon, $disk, $has_device && $doubt);
     };
     eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
+
+    # The snapshot is complete, so only the check of `require_snapshot` is lost without its time.
+    my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
+    my @times = map { number($_->{made_at_s}) } grep { $_->{name} eq $name } $listed->@*;
+    record_time($volume, $disk->{id}, $name, max(@times));
     return;
 }
 
@@ -1146,8 +1159,11 @@ sub require_synced ($daemon, $disk, $doubt) {
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
-    my $volume = volume_of(current_or_open_disk($daemon, $storeid, $volname));
-    remove_snapshot($daemon, $volume, snapshot_name($snapname));
+    my $disk = current_or_open_disk($daemon, $storeid, $volname);
+    my $name = snapshot_name($snapname);
+    await_primary($daemon, $disk);
+    remove_snapshot($daemon, volume_of($disk), $name);
+    record_time(volume_of($disk), $disk->{id}, $name, undef);
     return;
 }
 
@@ -1175,7 +1191,7 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
     my $disk = current_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
-    require_snapshot($daemon, $volume, $name);
+    require_snapshot($daemon, $disk, $name);
     my (undef, @others) = holds($daemon, $volume);
     require_takeable($disk, @others) if @others;
 
@@ -1187,10 +1203,19 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
     return 1;
 }
 
-sub require_snapshot ($daemon, $volume, $name) {
-    return if any { $_->{name} eq $name } snapshots($daemon, $volume);
-    my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
+# Return the snapshot's entry. If all copies of it are lost, a replica that returns can bring back
+# an earlier one with its name. A later one is right, because release 0.5 records no time.
+sub require_snapshot ($daemon, $disk, $name) {
+    my $volume = volume_of($disk);
+    my @found = grep { $_->{name} eq $name } snapshots($daemon, $volume);
+    my $taken_s = recorded_times($volume, $disk->{id})->{$name} // 0;
     my $next = "replctl snapshot list $volume";
+    if (any { $_->{made_at_s} < $taken_s } @found) {
+        my $what = "$volume\@$name is older than Proxmox's snapshot of that name.";
+        fail('NO_SUCH_SNAPSHOT', $what, 'its replica was away when the name was reused', $next);
+    }
+    return $found[0] if @found;
+    my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
     return fail('NO_SUCH_SNAPSHOT', "$volume has no snapshot $name.", $why, $next);
 }
 
@@ -1200,6 +1225,7 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     vacate($daemon, $disk);
+    require_snapshot($daemon, $disk, $name);
 
     # Unlike the name, the ticket cannot begin a second rollback. Release 0.5 gives none.
     my $result = {};

@@ -198,7 +198,22 @@ sub binding_of ($self, $route, $source = undef) {
     my ($name) = $source ? $source =~ /\A([^@]+)/ : $route =~ m{\Avolumes/([^/]+)/};
     return '' if !$name;
     my $id = $self->{ids}{$name} or return '';
-    return "Repl-Volume: $name entry_id $id\r\n";
+    my $snapshot_id = $source && $self->{source_id} ? " $self->{source_id}" : '';
+    return "Repl-Volume: $name entry_id $id$snapshot_id\r\n";
+}
+
+# Have a creation copy only the snapshot with this id.
+sub note_source_id ($self, $id) {
+    $self->{source_id} = $id;
+    return;
+}
+
+# Die if the device of VOL@SNAPSHOT has another snapshot. `replctl` may have asked another replica.
+sub require_same_snapshot ($self, $name, $id) {
+    my $text = text_of($self->records_path($name) . '/record.json');
+    my ($attached_id) = $text =~ /"snapshot_id": "([0-9a-f]+)"/;
+    return if ($attached_id // $id) eq $id;
+    return fail('NOT_ATTACHED', "Another snapshot was attached as $name.", '', 'repeat the task');
 }
 
 # Die if the name has passed to another volume. `replctl` goes by the name alone.

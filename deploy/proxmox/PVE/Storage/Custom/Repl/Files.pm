@@ -1,4 +1,4 @@
-# The plugin's own files: the tasks' links to devices, and the records of its rollbacks.
+# The plugin's own files: the tasks' links to devices, and the records of its snapshots.
 package PVE::Storage::Custom::Repl::Files;
 
 use 5.036;
@@ -10,11 +10,11 @@ use File::Basename qw(basename dirname);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail number);
 
 our @EXPORT_OK = qw(
-    guarded_task_link random_hex record_undos recorded_undos replace_link targets_of_tasks task_link
-    with_lock_of
+    guarded_task_link random_hex record_time record_undos recorded_times recorded_undos replace_link
+    targets_of_tasks task_link with_lock_of
 );
 
-# It is in Proxmox's cluster filesystem, because the next rollback may run on another node.
+# It is in Proxmox's cluster filesystem, because the next task may run on another node.
 our $RECORDS_FOLDER = '/etc/pve/priv/repl';
 
 sub unusable ($path) {
@@ -75,22 +75,48 @@ sub task_id ($pid) {
 
 # Return the ids of the snapshots that the plugin's rollbacks have taken of a volume.
 sub recorded_undos ($volume) {
-    open(my $file, '<', "$RECORDS_FOLDER/$volume.undo") or return;
-    my @lines = readline $file;
-    close $file;
-    return map { /\A([0-9a-f]{16})$/ } @lines;
+    return map { /\A([0-9a-f]{16})$/ } lines_of("$RECORDS_FOLDER/$volume.undo");
 }
 
 # A snapshot that is not recorded only stays, so a failure is no error.
 sub record_undos ($volume, @ids) {
     my $path = "$RECORDS_FOLDER/$volume.undo";
-    mkdir $RECORDS_FOLDER;
-    if (open(my $file, '>', $path)) {
-        print {$file} map { "$_\n" } @ids;
-        return if close $file;
-    }
+    return if write_lines($path, @ids);
     warn "repl: the snapshots before-rollback-... of $volume will stay. Cannot write $path: $!\n";
     return;
+}
+
+# Return by name when Proxmox's snapshots of a volume were taken. Earlier volumes had other ids.
+sub recorded_times ($volume, $id) {
+    my @lines = lines_of("$RECORDS_FOLDER/$volume.taken");
+    return { map { /\A\Q$id\E (\S+) ([0-9]+)\n\z/ } @lines };
+}
+
+# Record a snapshot's time, or with undef forget it. Proxmox's lock of the guest keeps others out.
+sub record_time ($volume, $id, $name, $taken_s) {
+    my $times = recorded_times($volume, $id);
+    return if !$taken_s && !$times->{$name};
+    $times->{$name} = $taken_s;
+    my @lines = map { "$id $_ $times->{$_}" } grep { $times->{$_} } sort keys $times->%*;
+    my $path = "$RECORDS_FOLDER/$volume.taken";
+    return if @lines ? write_lines($path, @lines) : unlink $path;
+    warn "repl: the time of $volume\@$name is not recorded. Cannot write $path: $!\n";
+    return;
+}
+
+sub lines_of ($path) {
+    open(my $file, '<', $path) or return;
+    my @lines = readline $file;
+    close $file;
+    return @lines;
+}
+
+# Return whether the record was written.
+sub write_lines ($path, @lines) {
+    mkdir $RECORDS_FOLDER;
+    open(my $file, '>', $path) or return 0;
+    print {$file} map { "$_\n" } @lines;
+    return close $file;
 }
 
 # Return 16 digits. With `rand`, the tasks that one daemon forks could all draw the same.
