@@ -181,6 +181,14 @@ def test_a_clone_waits_for_a_replica_that_has_yet_to_hear_of_its_snapshot(storag
     assert storage.on_disk("clone_image", "base-100-disk-0", 101, None) == ["vm-101-disk-0"]
 
 
+def test_a_clone_that_the_daemon_has_deleted_fails_with_the_reason(storage, template_daemon):
+    created = (200, {"entry": {"name": "b", "id": "2", "source": "a@monday"}})
+    errors = map(error_answer, ("NODE_LAGS", "NO_SUCH_VOLUME"))
+    template_daemon.on("POST", "/v1/cluster/create", created, *errors)
+    template_daemon.on("POST", "/v1/cluster/delete", error_answer("NO_SUCH_VOLUME"))
+    assert code_of(storage.on_disk, "clone_image", "base-100-disk-0", 101, None) == "NODE_LAGS"
+
+
 def test_the_activation_of_a_snapshot_outwaits_a_failover(storage, template_daemon):
     peer = {"role": "primary", "connection_state": "connecting"}
     cut_off = (200, {"role": "secondary", "peers": [peer]})

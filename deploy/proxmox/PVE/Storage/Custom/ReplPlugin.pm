@@ -468,18 +468,31 @@ sub await_creation ($daemon, $entry) {
         refuse_stuck($answer) if $entry->{source};
         return $answer;
     };
-    my @passing = (@UNSETTLED, 'NODE_LAGS');
-    my $result = patiently($SETTLE_WAIT_S, \@passing, $wait);
+    my $result = outwait_lag($wait);
     while ($result->{entry}{is_creating}) {
         my $why = describe_lags($result);
         if (!$entry->{source}) {
             fail('TIMED_OUT', "$entry->{name} was not created in time.", $why, 'replctl list');
         }
         warn "repl: waiting for $entry->{name}: $why\n";
-        $result = patiently($SETTLE_WAIT_S, \@passing, $wait);
+        $result = outwait_lag($wait);
     }
     warn "repl: $_\n" for $result->{notes}->@*;
     return;
+}
+
+# The daemon deletes a creation that it fails, so only its first error tells why.
+sub outwait_lag ($wait) {
+    my $lag;
+    my $attempt = sub {
+        my $answer = eval { $wait->() };
+        return $answer if $answer;
+        $lag = $@ if has_code($@, ['NODE_LAGS']);
+        die $@;
+    };
+    my $result = eval { patiently($SETTLE_WAIT_S, [@UNSETTLED, 'NODE_LAGS'], $attempt) };
+    return $result if $result;
+    die $lag && has_code($@, ['NO_SUCH_VOLUME']) ? $lag : $@;
 }
 
 sub refuse_stuck ($result) {
