@@ -486,10 +486,18 @@ class Coverage:
             for span in spans_in(self.tabled, offset, length, True):
                 self.on_change(*span)
 
-    def digested(self, offset: int, length: int) -> list[Span]:
-        """Return the covered parts of a range whose digests may describe more than zeroes."""
-        tabled = spans_in(self.tabled, offset, length, True) if self.is_on else []
-        return [part for span in tabled for part in spans_in(self.uncovered, *span, False)]
+    def not_known_as_zeroes(self, offset: int, length: int) -> list[Span]:
+        """Return the parts of a range in which a hole may be damage, in any order.
+
+        Only a covered block outside the tables is known to be zeroes. Without digests, nothing
+        could tell, and the answer is empty.
+        """
+        if not self.is_on:
+            return []
+        spans = spans_in(self.tabled, offset, length, True)
+        for untabled in spans_in(self.tabled, offset, length, False):
+            spans += spans_in(self.uncovered, *untabled, True)
+        return spans
 
     def restart(self, digests_id: int, *, is_zeroes: bool) -> None:
         """Drop all digests. The caller has emptied both bitmaps."""

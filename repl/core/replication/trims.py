@@ -81,10 +81,10 @@ class Trims:
         for offset, length in parts:
             assert position <= offset < offset + length <= end
             position = offset + length
-        # A hole that has a digest may be damage. Its trim then changes the peer, and the digest
-        # must not survive a crash. A snapshot's save must find that damage too.
-        if digested := volume.coverage.digested(write.offset, write.length):
-            parts = joined(parts + digested)
+        # A hole may be damage. Its trim then changes the peer, and neither node's digest may
+        # survive a crash. A snapshot's save must find that damage too.
+        if doubted := volume.coverage.not_known_as_zeroes(write.offset, write.length):
+            parts = joined(parts + doubted)
         for start, stop, _ in overlapping(volume.listed, write.offset, end):
             # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
             start = max(start, write.offset)

@@ -166,3 +166,11 @@ def test_masks_and_spans_are_the_same_blocks(mask):
     spans = spans_of(MIB, 7 * BLOCK + 512, mask)
     assert mask_of(MIB, spans) == mask
     assert all(offset + length <= MIB + 7 * BLOCK + 512 for offset, length in spans)
+
+
+def test_only_a_covered_block_outside_the_tables_is_known_as_zeroes():
+    coverage = new_coverage()
+    coverage.on_tabled(1)
+    coverage.on_change(MIB, BLOCK)
+    coverage.on_change(3 * MIB, BLOCK)
+    assert sorted(coverage.not_known_as_zeroes(0, SIZE_BYTES)) == [(MIB, MIB), (3 * MIB, BLOCK)]

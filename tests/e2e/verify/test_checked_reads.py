@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
 from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_damage import (
     BLOCK,
@@ -84,6 +85,20 @@ def test_a_heal_does_not_undo_the_zeroing_of_a_hole_that_was_damage(small_pair):
     start_covered(small_pair)
     wait_cold(*small_pair.nodes)
     lose_beta(small_pair)
+    zero_a_hole_that_is_damage(alpha)
+    small_pair.beta.start()
+    small_pair.wait_in_sync()
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == bytes(BLOCK)
+
+
+@slow
+@default_cache_only
+def test_a_heal_does_not_undo_the_zeroing_of_a_hole_that_has_lost_its_digest(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    wait_cold(*small_pair.nodes)
+    restart_alpha_alone_after(small_pair, remove_digest_file)
     zero_a_hole_that_is_damage(alpha)
     small_pair.beta.start()
     small_pair.wait_in_sync()
