@@ -420,8 +420,8 @@ class VolumeSettings:
     former_start: tuple[ServiceSettings, ...] | None = None
     #: It is still to be filled from a snapshot, which would overwrite what a client has written.
     is_copying: bool = False
-    #: When its entry was made, which an import does for a volume that has snapshots already. It
-    #: is 0 for a replica that has been in this node's files, and for an undeleted volume.
+    #: When its entry was made, which an import or an undelete does for a volume that has snapshots
+    #: already. It is 0 for a replica that has been in this node's files.
     listed_s: int = 0
     #: The id that the replicas' lineage must have, or 0 for any.
     volume_id: int = 0

@@ -74,14 +74,19 @@ def whole_generations(record: VolumeRecord, boot_id: str) -> tuple[int, ...] | N
     return tuple(each.id for each in record.lineage[record.open(boot_id, ()).lacking :])
 
 
-def as_new_volume(record: VolumeRecord, volume_id: int, first_id: int, now_s: int) -> VolumeRecord:
+def as_new_volume(
+    record: VolumeRecord, volume_id: int, first_id: int, now_s: int, *, may_follow: bool = True
+) -> VolumeRecord:
     """Return the record of a new volume with this replica's data, snapshots and digests.
 
     It has no history and knows no peer, so no other replica of the old volume can join it. An
-    unfinished rollback goes on, and a standby stays one. Its line names the old one as its parent.
+    unfinished rollback goes on, and a standby stays one if it `may_follow`. Its line names the old
+    one as its parent.
     """
     me, old = record.node_id, record.lineage[0] if record.lineage else None
     rollback_to, standby = (old.rollback_to, old.standby) if old else (0, "")
+    if not may_follow:
+        standby = ""
     line = Line(volume_id, record.line.id, record.line.root)
     first = Generation(
         1, first_id, me, (me,), True, Origin.ADOPTED, now_s, "", rollback_to, standby, line=line

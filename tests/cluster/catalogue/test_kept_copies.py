@@ -12,11 +12,13 @@ from repl.cluster.catalogue.model.entries import (
     Deletion,
     NodeEntry,
     PlacedReplica,
+    Standby,
     Provenance,
     VolumeEntry,
 )
 from repl.cluster.catalogue.model.reports import (
     FEATURE_LEVEL,
+    RENAME_LEVEL,
     ClusterView,
     DiskReport,
     KeptReport,
@@ -417,6 +419,42 @@ def test_a_copy_that_was_undeleted_to_be_read_takes_no_settings_from_the_volume(
     kept = replace(choice.chosen.kept, settings=settings)
     volume, _notes = undeleting.revive(view, order, choice, kept, itertools.count(100).__next__)
     assert ("backup" in volume.settings) == is_backed_up
+
+
+def second_copy(*entries, level=FEATURE_LEVEL):
+    """Return the volume `old`, which is made of the retired copy beside these entries."""
+    view, inventories = cluster(MOVED[2:], entries=entries)
+    reports = {node: replace(each, feature_level=level) for node, each in view.reports.items()}
+    view = replace(view, reports=reports)
+    order = Undelete("db", "old", IDS["c"], loses_data=True)
+    choice = undeleting.choose(view, order, inventories)
+    kept = replace(choice.chosen.kept, settings={"snapshots": {"daily": 1}})
+    return undeleting.revive(view, order, choice, kept, itertools.count(100).__next__)[0]
+
+
+LIVE = replace(TOMBSTONE, is_deleted=False, deletion=None)
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_second"),
+    [
+        pytest.param([TOMBSTONE], False, id="deleted"),
+        pytest.param([LIVE], True, id="live"),
+        pytest.param([TOMBSTONE, HEIR], True, id="undeleted"),
+        pytest.param([TOMBSTONE, DELETED_HEIR, replace(HEIR, id=9, origin=8)], True, id="twice"),
+    ],
+)
+def test_nothing_changes_a_second_copy_by_itself(entries, is_second):
+    volume = second_copy(*entries)
+    assert volume.provenance.is_second_copy == is_second
+    assert ("snapshots" in volume.settings) != is_second
+
+
+def test_a_node_of_release_0_5_makes_no_second_copy_of_a_standby():
+    standby = replace(LIVE, standby=Standby("far", "db", "1", 30))
+    with pytest.raises(ReplError) as refusal:
+        second_copy(standby, level=RENAME_LEVEL)
+    assert refusal.value.code == "PEER_TOO_OLD"
 
 
 @pytest.mark.parametrize("mounts", [True, False])

@@ -39,6 +39,7 @@ _OMITTED: Final = (
     "list_appends",
     "lists",
     "covered",
+    "is_second_copy",
     "damaged_on",
 )
 

@@ -200,6 +200,8 @@ class Provenance:
     spared: tuple[int, ...] = ()
     #: The ids of the other kept replicas that are certain to be no newer. Release 0.5 drops them.
     covered: tuple[int, ...] = ()
+    #: The volume exists besides, so this copy of a standby follows no backups. 0.5 drops it.
+    is_second_copy: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,7 +481,7 @@ def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
     provenances = filter(None, (best.provenance, one.provenance, other.provenance))
-    provenance = max(provenances, key=lambda each: len(each.covered), default=None)
+    provenance = max(provenances, key=lambda it: (len(it.covered), it.is_second_copy), default=None)
     if best.provenance != provenance:
         best = replace(best, provenance=provenance)
     if not best.source_id and (source_id := one.source_id or other.source_id):

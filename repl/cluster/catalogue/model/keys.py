@@ -366,7 +366,7 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
         may_create=may_create and volume.creation is not None and node in volume.nodes[:2],
         is_creating=creation is not None,
         is_copying=creation is not None and bool(creation.source),
-        listed_s=0 if replica.is_imported or volume.origin else volume.born_s,
+        listed_s=0 if replica.is_imported else volume.born_s,
         volume_id=volume.volume_id,
         newcomer=move.newcomer.node if move and is_staying else "",
         is_replacement=bool(move and is_staying and move.is_replacement),

@@ -23,6 +23,7 @@ from repl.cluster.catalogue.model.wastebasket import (
     Kept,
     Worth,
     file_suffix,
+    heirs_of,
     spared_for,
 )
 from repl.cluster.catalogue.placement import placement, replica_count
@@ -430,7 +431,13 @@ def revive(
     if old is not None and old.wanted_replicas == 3:
         volume, third_notes = _with_third_replica(view, volume, kept, random_id)
         room_notes += third_notes
-    settings, notes = _usable_settings(view, volume, kept, choice.is_current)
+    twins = _twins(view, volume, kept, choice.is_current)
+    settings, notes = _usable_settings(view, volume, kept, twins)
+    if twins:
+        volume = replace(volume, provenance=replace(choice.provenance, is_second_copy=True))
+    if any(each.standby for each in twins):
+        _require_not_following(view, order, node)
+        notes.append(f"It is no standby, because {twins[0].name} is another copy of the same one.")
     try:
         label = owners.last_label(view.catalogue, kept.entry_id)
         volume = owners.labelled(view.catalogue, volume, label)
@@ -440,6 +447,13 @@ def revive(
     if not choice.is_current and (store := kept.settings.get("backup", {}).get("store")):
         notes.append(f"A backup may be newer than this copy:  replctl backup list {store}")
     return replace(volume, settings=settings), [*_spared_notes(view, choice), *room_notes, *notes]
+
+
+def _require_not_following(view: ClusterView, order: Undelete, node: str) -> None:
+    """Refuse a standby's second copy on a node whose release would go on updating it."""
+    if view.lacking_standbys([node]):
+        why = f"the release of {node} would overwrite this copy of a standby with the newest backup"
+        raise Refused(f"Cannot undelete {order.name}.", why, f"upgrade {node}", code="PEER_TOO_OLD")
 
 
 def _spared_notes(view: ClusterView, choice: Choice) -> list[str]:
@@ -515,8 +529,9 @@ def _with_further_replica(
 def _twins(
     view: ClusterView, volume: VolumeEntry, kept: Kept, is_current: bool
 ) -> list[VolumeEntry]:
-    """Return the other copies of the volume that keep its services and backups off."""
+    """Return the other copies of the volume that keep its services and schedules off."""
     twins = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
+    twins += [each for each in heirs_of(kept, view.catalogue) if each not in twins]
     if not is_current or volume.name != kept.name:
         return twins
     # The volume itself returns. A copy that was undeleted only to be read does not replace it.
@@ -528,7 +543,7 @@ def _twins(
 
 
 def _usable_settings(
-    view: ClusterView, volume: VolumeEntry, kept: Kept, is_current: bool
+    view: ClusterView, volume: VolumeEntry, kept: Kept, twins: Sequence[VolumeEntry]
 ) -> tuple[dict[str, Any], list[str]]:
     settings, notes = dict(kept.settings), []
     services = settings.pop("start", [])
@@ -536,7 +551,10 @@ def _usable_settings(
     if settings.get("prefer") not in volume.nodes:
         settings.pop("prefer", None)
     old = view.catalogue.volumes.get(kept.entry_id)
-    twins = _twins(view, volume, kept, is_current)
+    # The schedule would delete the snapshots for whose sake the copy was kept.
+    if twins and settings.pop("snapshots", None):
+        cause = f"{twins[0].name} is another copy of the same volume"
+        notes.append(f"Its schedule of snapshots stays off, because {cause}.")
     if twins and (services or settings.pop("backup", None)):
         settings.pop("backup", None)
         cause = f"{twins[0].name} is another copy of the same volume"

@@ -349,8 +349,9 @@ class NodeSnapshots:
         names = surplus(volume.snapshots, listed)
         if 0 <= time.time() - volume.listed_s < GRACE_S:
             # Only the nodes that had the volume in their files know of a reload before its import.
-            imported = {each["name"] for each in listed if each["made_at_s"] < volume.listed_s}
-            names = [name for name in names if name not in imported]
+            # And an undeleted copy may have older settings than snapshots.
+            earlier = {each["name"] for each in listed if each["made_at_s"] < volume.listed_s}
+            names = [name for name in names if name not in earlier]
         if not names:
             return names
         for subject in map(grace.snapshots_of, (listing["volume_id"], volume.name)):

@@ -459,6 +459,9 @@ def _give_identity(folder: str, name: str, backing: str, entry: VolumeEntry) -> 
     if (record := read_record(folder, name)) is not None and record.volume_id == entry.volume_id:
         return
     with contextlib.closing(open_identified(folder, name, backing)) as opened:
-        record = as_new_volume(opened.record, entry.volume_id, _random_id(), int(time.time()))
+        may_follow = entry.provenance is None or not entry.provenance.is_second_copy
+        record = as_new_volume(
+            opened.record, entry.volume_id, _random_id(), int(time.time()), may_follow=may_follow
+        )
         opened.metadata.set_volume(entry.name)
         opened.commit(Commit(OPENING_COMMIT, record), idle=record.clean)
