@@ -12,8 +12,8 @@ from repl.cluster.catalogue.model.entries import (
     Deletion,
     NodeEntry,
     PlacedReplica,
-    Standby,
     Provenance,
+    Standby,
     VolumeEntry,
 )
 from repl.cluster.catalogue.model.reports import (

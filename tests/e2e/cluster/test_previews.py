@@ -109,6 +109,15 @@ def test_a_drain_names_the_copy_that_stays_on_its_disk(pair):
         assert copy["copy_id"] in " ".join(reply.get("notes", ()))
 
 
+def test_a_drain_names_the_copy_that_it_has_just_left(pair):
+    alpha, beta = pair
+    take_only_on_alpha(pair)
+    disk = str(backing_on(alpha).parent)
+    reply = ctl(beta, "disk", "drain", "alpha", disk, "--in-place", "--confirm=alpha")
+    (copy,) = kept_by(beta)
+    assert copy["copy_id"] in " ".join(reply["notes"])
+
+
 def test_a_drain_names_no_copy_whose_volume_has_all_its_data(pair):
     alpha, beta = pair
     disk = str(backing_on(alpha).parent)

@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 
 from repl.cluster.catalogue.model.entries import NodeState, Trouble
 from repl.cluster.catalogue.model.reports import ClusterView, KeptReport, UsedPath
-from repl.cluster.catalogue.model.wastebasket import DiscardCause, Worth
+from repl.cluster.catalogue.model.wastebasket import Worth
 from repl.messages.steps import Advice, Step, Steps
 
 
@@ -69,13 +69,7 @@ def on_disk(view: ClusterView, node: str, disk: str) -> Iterator[Trouble]:
 
 def kept_notes(view: ClusterView, node: str, disk: str = "") -> list[str]:
     """Return a warning if the node, or its disk, has copies in the wastebasket that stay."""
-    reports = view.reports[node].wastebasket if node in view.reports else ()
-    staying = [
-        f"{each.kept.name} ({each.kept.id:016x})"
-        for each in reports
-        if _may_be_needed(view, each)
-        if not disk or _lies_on(view, node, disk, UsedPath("backing", each.kept.backing, ()))
-    ]
+    staying = [f"{each.kept.name} ({each.kept.id:016x})" for each in _staying(view, node, disk)]
     if not staying:
         return []
     place = f"{disk} on {node}" if disk else node
@@ -85,16 +79,20 @@ def kept_notes(view: ClusterView, node: str, disk: str = "") -> list[str]:
     ]
 
 
-def _may_be_needed(view: ClusterView, copy: KeptReport) -> bool:
-    if copy.trouble is None or copy.kept.worth is Worth.MISSING:
-        return False
-    volume = view.catalogue.volumes.get(copy.kept.entry_id)
-    is_retired = copy.kept.cause is DiscardCause.RETIRED
-    if copy.trouble.is_final or copy.undo_versions or volume is None or not is_retired:
-        return True
-    # Every move leaves a copy that stays until its node has seen the volume in sync again.
-    reports = (view.report_of(volume.name, each) for each in volume.replicas)
-    return not any(each is not None and each.is_in_sync for each in reports)
+def awaits_check(view: ClusterView, node: str, disk: str = "") -> bool:
+    """Return whether the node's next check may let one of those copies expire."""
+    troubles = (each.trouble for each in _staying(view, node, disk))
+    return view.is_up(node) and any(each and not each.is_final for each in troubles)
+
+
+def _staying(view: ClusterView, node: str, disk: str) -> list[KeptReport]:
+    reports = view.reports[node].wastebasket if node in view.reports else ()
+    return [
+        each
+        for each in reports
+        if each.trouble is not None and each.kept.worth is not Worth.MISSING
+        if not disk or _lies_on(view, node, disk, UsedPath("backing", each.kept.backing, ()))
+    ]
 
 
 def _restart_advice(view: ClusterView, name: str, node: str) -> Advice:

@@ -28,7 +28,6 @@ from repl.cluster.catalogue.requests import (
     expiry,
     group_requests,
     imports,
-    leftovers,
     orders,
 )
 from repl.cluster.catalogue.requests.consequences import ChangeSettings, Seen
@@ -568,13 +567,13 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
             await previews.confirm_drain(participant, decide, is_confirmed=command.confirm)
         _entry, is_changed = await ordering.change(participant, decide)
         await ordering.try_again_on(participant, node)
-    view, lags = await ordering.wait(
+    _view, lags = await ordering.wait(
         participant, command.wait_s, lambda view: effects.of_node_state(view, node, state)
     )
     absence = _ABSENCES.get(state)
     notes = leaving_notes(participant.host.voters(), node, absence) if absence else []
     if state in (NodeState.EVACUATED, NodeState.REMOVED) and not lags:
-        notes = [*notes, *leftovers.kept_notes(view, node)]
+        notes = [*notes, *await ordering.notes_on_kept(participant, command.wait_s, node)]
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 

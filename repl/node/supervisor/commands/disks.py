@@ -10,7 +10,7 @@ from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import DrainedDisk
 from repl.cluster.catalogue.placement import placement
-from repl.cluster.catalogue.requests import effects, leftovers, orders
+from repl.cluster.catalogue.requests import effects, orders
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 
@@ -40,14 +40,14 @@ async def set_disk(call: Call, command: commands.DiskOrder) -> JsonObject:
             await previews.confirm_drain(participant, decide, path, is_confirmed=command.confirm)
         _entry, is_changed = await ordering.change(participant, decide)
         await ordering.try_again_on(participant, node)
-    view, lags = await ordering.wait(
+    _view, lags = await ordering.wait(
         participant,
         command.wait_s,
         lambda view: effects.of_disk(view, node, path) if is_drain else (),
     )
     if not is_drain:
         return ordering.progress(lags, is_changed)
-    notes = [] if lags else leftovers.kept_notes(view, node, path)
+    notes = [] if lags else await ordering.notes_on_kept(participant, command.wait_s, node, path)
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
 

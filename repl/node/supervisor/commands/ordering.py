@@ -17,7 +17,7 @@ from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue.model.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
-from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.requests import leftovers, orders
 from repl.cluster.catalogue.requests.effects import Lag
 from repl.cluster.catalogue.views import overview
 from repl.config.constants import NAME_PATTERN, NAME_RULE
@@ -27,12 +27,15 @@ from repl.messages.settings import restart, restart_in_turn
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.catalogue.participant import Participant
 from repl.node.supervisor.commands.call import Call
+from repl.node.supervisor.wastebasket.keeper import SCAN_PAUSE_S
 
 POLL_PAUSE_S: Final = 0.1
 #: A node's report tells of a change within this time.
 REPORT_AGE_S: Final = 3.5
 WAIT_S_MAX: Final = 3600
 TRY_AGAIN_S: Final = 5.0
+#: Within this time a node has checked its wastebasket again, and reported the result.
+CHECK_WAIT_S: Final = math.ceil(2 * SCAN_PAUSE_S + REPORT_AGE_S)
 
 _Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
 
@@ -158,6 +161,24 @@ async def wait(
         if all(map(is_stuck, lags)) or time.monotonic() >= limit_s:
             return participant.copy.view(), lags
         await asyncio.sleep(POLL_PAUSE_S)
+
+
+async def notes_on_kept(
+    participant: Participant, wait_s: int, node: str, disk: str = ""
+) -> list[str]:
+    """Return the warning about the copies that stay on an emptied node or disk.
+
+    Every move leaves a copy that stays until its node's next check, so first wait for that.
+    """
+
+    def lags_of(view: ClusterView) -> list[Lag]:
+        is_due = leftovers.awaits_check(view, node, disk)
+        return [Lag(node, "it checks its wastebasket")] if is_due else []
+
+    view = participant.copy.view()
+    if wait_s > 0 and lags_of(view):
+        view, _lags = await wait(participant, CHECK_WAIT_S, lags_of)
+    return leftovers.kept_notes(view, node, disk)
 
 
 async def await_first_heartbeats(participant: Participant) -> str:
