@@ -70,6 +70,19 @@ def test_the_only_volume_of_a_store_is_not_taken_for_another(store, choose):
     assert "replctl delete db" in error.next_step
 
 
+def test_a_restore_says_that_its_volume_was_deleted(store, monkeypatch):
+    monkeypatch.setattr(lost_volume.orders, "request", lambda *_: {"volumes": []})
+    backup = back_up(store, "db", "old")
+    error = error_of(lost_volume._write, store, backup, blank_target(backup), mock.Mock(), None)
+    assert "deleted" in error.why
+
+
+def blank_target(backup):
+    target = mock.Mock(volume=backup.volume)
+    target.client.volume.return_value = {"size_bytes": backup.size_bytes}
+    return target
+
+
 def test_a_restore_is_repeated_if_the_second_replica_joins_amid_it(monkeypatch):
     monkeypatch.setattr(onto_volume, "BUSY_PAUSE_S", 0)
     attempt = mock.Mock(side_effect=[Refused("It lacks it.", code="SNAPSHOT_NOT_HELD"), "done"])

@@ -35,7 +35,7 @@ JOIN_RETRIES: Final = 5
 
 
 class _Superseded(Refused):
-    """Another run has finished the restore, or has begun one of another backup."""
+    """Another run has finished the restore, or has begun another, or the volume is gone."""
 
 
 def require_not_lost(listed: dict[str, Any] | None) -> None:
@@ -218,14 +218,14 @@ def _require_awaited(target: Target, backup: Manifest) -> None:
     name = target.volume
     volumes = orders.request(target.client, commands.ClusterList())["volumes"]
     listed: dict[str, Any] = next((each for each in volumes if each["name"] == name), {})
+    what = f"The restore of backup {backup.id} onto {name} has stopped."
+    if not listed:
+        why = f"{name} was deleted or renamed meanwhile"
+        raise _Superseded(what, why, "replctl list", code="RESTORE_INTERRUPTED")
     # A daemon of release 0.5 does not tell the backup.
     if not listed.get("is_creating") or listed.get("awaited_backup", backup.id) != backup.id:
-        raise _Superseded(
-            f"The restore of backup {backup.id} onto {name} has stopped.",
-            "another restore has taken its place",
-            f"replctl list {name}",
-            code="RESTORE_INTERRUPTED",
-        )
+        why = "another restore has taken its place"
+        raise _Superseded(what, why, f"replctl list {name}", code="RESTORE_INTERRUPTED")
 
 
 def _write(
