@@ -50,7 +50,7 @@ class StoredSnapshots:
 
 
 def stored_snapshots(state_dir: str, node: str, volume: VolumeSettings) -> StoredSnapshots | None:
-    """Return those that a volume would get with its backing. None if none can be read."""
+    """Return those that a volume would get with its backing. None if that is not known."""
     with contextlib.suppress(OSError, ReplError):
         name = other_owner(state_dir, volume.name, volume.backing) or volume.name
         record = files.read_record(state_dir, name)
@@ -69,6 +69,8 @@ def stored_snapshots(state_dir: str, node: str, volume: VolumeSettings) -> Store
             )
             if listed:
                 return StoredSnapshots(record.volume_id, record.size_bytes, listed, used_bytes)
+        if record.volume_id:
+            return StoredSnapshots(record.volume_id, record.size_bytes, [], 0)
     return None
 
 

@@ -34,6 +34,25 @@ def test_a_weaker_schedule_names_the_snapshots_and_they_stay(served):
     assert old in steps.holders(alpha)
 
 
+def test_the_snapshots_also_stay_on_a_node_that_had_not_heard_of_them_at_its_reload(served):
+    alpha, beta = served.nodes
+    beta.ctl_ok("disconnect", "r0")
+    reload(alpha, "snapshots = { minutely = 9 }")
+    wait_for(lambda: len(steps.holders(alpha)) > 1, 120, "two snapshots")
+    old = min(steps.holders(alpha))
+    assert old in reload(alpha, "snapshots = { minutely = 1 }")
+    reload(beta, "snapshots = { minutely = 1, hourly = 9 }")
+    beta.ctl_ok("connect", "r0")
+    wait_for(lambda: steps.holders(beta).get(old) == steps.BOTH)
+    alpha.ctl_ok("wait", "r0", "--for", "in-sync")
+    alpha.ctl_ok("switch", "r0", "--to=beta")
+    wait_for(lambda: "hourly" in " ".join(steps.holders(beta)))
+    # The schedule prunes after each snapshot, so only the second shows that it has.
+    reload(beta, "snapshots = { minutely = 1, hourly = 9, daily = 9 }")
+    wait_for(lambda: "daily" in " ".join(steps.holders(beta)))
+    assert old in steps.holders(beta)
+
+
 def test_a_reload_that_also_renames_the_volume_is_refused_for_a_limit_below_the_snapshots(served):
     alpha = served.alpha
     steps.write(alpha, (0, 2 * MIB))
@@ -95,6 +114,15 @@ def test_the_snapshots_of_a_closed_volume_also_stay_under_its_next_name(served, 
     rename(alpha, "snapshots = { minutely = 1, hourly = 9, daily = 9 }")
     wait_for(lambda: "daily" in " ".join(steps.holders(alpha, "data")))
     assert old in steps.holders(alpha, "data")
+
+
+def test_a_removed_volume_that_returns_is_warned_of_a_count_that_it_does_not_exceed_yet(served):
+    alpha = served.alpha
+    reload(alpha, "snapshots = { daily = 30 }")
+    old = min(wait_for(lambda: steps.holders(alpha)))
+    alpha.ctl_ok("demote", "r0")
+    remove(alpha)
+    assert old in reload(alpha, "snapshots = { daily = 2 }")
 
 
 def test_a_removed_volume_is_not_added_with_a_limit_below_its_snapshots(served):

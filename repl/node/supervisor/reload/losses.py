@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.commands import SnapshotList
+from repl.api.status import is_in_sync
 from repl.cluster.catalogue.model.wastebasket import DiscardCause
 from repl.config import snapshots
 from repl.config.retention import GRACE_S
@@ -62,7 +63,7 @@ async def of_reload(before: Config, after: Config, volumes: SupervisedVolumes) -
         old = before.volumes.get(name) or by_backing.get(new.backing)
         is_open = old is not None and _is_open(old.name, volumes)
         if name not in before.volumes and not is_open:
-            losses.append(await _of_added(before, new))
+            losses.append(await _of_added(before, old, new))
         if old is not None:
             losses.append(await _of_snapshots(before.node.state_dir, old, new, volumes))
     return [each for each in losses if each is not None]
@@ -103,15 +104,18 @@ def _is_open(name: str, volumes: SupervisedVolumes) -> bool:
     return name in volumes.workers and not volumes.workers[name].last_volume()["problem"]
 
 
-async def _of_added(config: Config, new: VolumeSettings) -> Loss | None:
-    """Judge a volume that starts with the reload, by the snapshots that its backing has."""
+async def _of_added(config: Config, old: VolumeSettings | None, new: VolumeSettings) -> Loss | None:
+    """Judge a volume that starts with the reload, by the snapshots that its backing has.
+
+    old: its settings under another name. Without them, any count may be a lower one.
+    """
     node = config.node
     found = await file_work.run(removed_volumes.stored_snapshots, node.state_dir, node.name, new)
     if found is None:
         return None
     size_bytes = max(found.size_bytes, new.size_bytes)
     limit_bytes = snapshots.limit_bytes(new.snapshot_bytes_max, size_bytes)
-    if found.used_bytes > limit_bytes or not limit_bytes:
+    if found.listed and (found.used_bytes > limit_bytes or not limit_bytes):
         names = _listed([each["name"] for each in found.listed])
         raise Refused(
             _REFUSED,
@@ -121,10 +125,14 @@ async def _of_added(config: Config, new: VolumeSettings) -> Loss | None:
             "replctl config reload",
             code="SNAPSHOTS_AT_STAKE",
         )
-    surplus = [f"{new.name}@{each}" for each in snapshots.surplus(new.snapshots, found.listed)]
+    former = old.snapshots if old else ()
+    sooner = snapshots.sooner(former, new.snapshots, found.listed, int(time.time()))
+    at_stake = [f"{new.name}@{each}" for each in sooner]
+    if new.peers and snapshots.is_weaker(new.snapshots, former):
+        at_stake.append(_only_on_peer(new.name))
     subject = grace.snapshots_of(f"{found.volume_id:016x}")
-    remedy = f"raise the counts in the snapshots of {new.name}"
-    return Loss(subject, GRACE_S, _listed(surplus), remedy) if surplus else None
+    remedy = f"give the snapshots of {new.name} their former counts, if those were higher"
+    return Loss(subject, GRACE_S, _listed(at_stake), remedy) if at_stake else None
 
 
 async def _stored_subject(state_dir: str, old: VolumeSettings, new: VolumeSettings) -> str:
@@ -170,8 +178,16 @@ async def _of_snapshots(
         )
     sooner = snapshots.sooner(old.snapshots, new.snapshots, listing["snapshots"], int(time.time()))
     names = [f"{name}@{each}" for each in sooner]
+    status = worker.last_volume()
+    if is_weaker and status["role"] != "primary" and new.peers and not is_in_sync(status):
+        # The peer's reload may have promised to spare snapshots that this node has not heard of.
+        names.append(_only_on_peer(name))
     subject = grace.snapshots_of(listing["volume_id"])
     return Loss(subject, GRACE_S, _listed(names), remedy) if names else None
+
+
+def _only_on_peer(name: str) -> str:
+    return f"any scheduled snapshots of {name} that only its peer has so far"
 
 
 def _listed(names: Sequence[str]) -> str:
