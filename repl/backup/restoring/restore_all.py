@@ -378,7 +378,8 @@ class ClusterRestore:
         if entry.get("primary") == self._node:
             return onto_volume.is_blank(Target.of(self._client, name))
         usage = (entry.get("usage") or {}).get(entry.get("primary")) or {}
-        return usage.get("backing_bytes") == 0
+        # A volume may share all its blocks with a clone.
+        return usage.get("backing_bytes") == 0 and not usage.get("shared_bytes")
 
     def _blank_undos(self, target: Target) -> list[str]:
         listed = self._client.run(SnapshotList(), target.volume)["snapshots"]
