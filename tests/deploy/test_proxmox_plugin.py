@@ -194,38 +194,61 @@ def test_the_activation_of_a_snapshot_outwaits_a_failover(storage, template_daem
     cut_off = (200, {"role": "secondary", "peers": [peer]})
     promoted = (200, {"role": "primary", "peers": []})
     template_daemon.on("GET", "/v1/volumes/a", cut_off, cut_off, promoted)
-    template_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(100))
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("5"))
     assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
 
 
-def monday_of(made_at_s):
-    return 200, {"snapshots": [{"name": "monday", "id": "5", "made_at_s": made_at_s}]}
+def monday_of(snapshot_id, name="monday"):
+    return 200, {"snapshots": [{"name": name, "id": snapshot_id, "made_at_s": 100}]}
+
+
+def configure_monday(storage, time_s):
+    config = f"[monday]\nscsi0: repl:base-100-disk-0\nsnaptime: {time_s}\n"
+    storage.proxmox.guests[100] = {"node": "alpha", "type": "qemu", "config": config}
 
 
 @pytest.fixture
 def monday_daemon(storage, template_daemon):
-    """Proxmox has taken the snapshot `monday` at the time 100."""
+    """Proxmox has taken the snapshot `monday`, which has the id 5, and was listed a little late."""
+    configure_monday(storage, 100)
     template_daemon.on("GET", "/v1/volumes/a", (200, {"role": "primary", "peers": []}))
-    template_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(100))
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("5"))
     storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
     return template_daemon
 
 
-def test_an_earlier_snapshot_with_the_same_name_is_not_activated(storage, monday_daemon):
-    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(99))
+def test_another_snapshot_with_the_same_name_and_time_is_not_activated(storage, monday_daemon):
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 
 
-def test_a_later_one_is_because_release_0_5_may_have_taken_it(storage, monday_daemon):
-    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(101))
+def test_nor_after_its_volume_was_renamed(storage, monday_daemon):
+    renamed = {"name": "b", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
+    monday_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [renamed]}))
+    monday_daemon.on("GET", "/v1/volumes/b", (200, {"role": "primary", "peers": []}))
+    monday_daemon.on("GET", "/v1/volumes/b/snapshots", monday_of("4"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+@pytest.mark.parametrize("time_s", [99, 101])
+def test_a_snapshot_that_release_0_5_has_taken_again_is_activated(storage, monday_daemon, time_s):
+    configure_monday(storage, time_s)
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("6"))
     assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
 
 
-def test_the_time_of_another_volumes_snapshot_does_not_count(storage, monday_daemon):
-    undeleted = {"name": "a", "id": "2", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
-    monday_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [undeleted]}))
-    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of(99))
-    assert storage.activate("base-100-disk-0", "monday").name == "a@monday"
+def test_the_refusal_of_a_renamed_snapshot_tells_its_name(storage, monday_daemon):
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("5", "monday.00000005"))
+    with pytest.raises(PluginError, match=r"is called a@monday\.00000005 now"):
+        storage.activate("base-100-disk-0", "monday")
+
+
+def test_a_record_outlasts_the_deletion_of_another_snapshot(storage, monday_daemon):
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("6", "mon"))
+    storage.on_disk("volume_snapshot", "base-100-disk-0", "mon")
+    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "mon")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 
 
 def test_the_deletion_of_the_last_snapshot_leaves_no_record(storage, monday_daemon, tmp_path):
@@ -251,7 +274,7 @@ def unsynced_daemon(tmp_path):
     with FakeDaemon(tmp_path) as daemon:
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
         daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"doubt": "its sync is slow"}))
-        daemon.on("GET", "/v1/volumes/a/snapshots", LISTING)
+        daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("5"))
         daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
         daemon.on("GET", "/v1/volumes/a", (200, {"holder": {"node": "alpha", "number": 1}}))
         daemon.on("POST", "/v1/failed-devices", (200, {"open": {}}))

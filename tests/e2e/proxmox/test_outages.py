@@ -86,7 +86,6 @@ def missed(site, alpha):
     wait_healthy(site.nodes["alpha"], disk)
     alpha.on_disk("volume_snapshot", disk, "monday")
     site.nodes["beta"].kill()
-    time.sleep(1)  # a snapshot's time is in whole seconds
     alpha.on_disk("volume_snapshot_delete", disk, "monday")
     alpha.on_disk("volume_snapshot", disk, "monday")
     site.nodes["alpha"].kill()
@@ -133,6 +132,24 @@ def test_a_suspended_clone_gets_no_other_snapshot_with_that_name(site, alpha):
     call = ("clone_image", alpha.config, alpha.name, disk, site.new_guest(), "monday")
     with ThreadPoolExecutor(1) as thread:
         task = thread.submit(refusal, alpha.call, *call, pauses_before="create", pauses_at=[fifo])
+        with paused_at(fifo):
+            alpha.on_disk("volume_snapshot_delete", disk, "monday")
+            alpha.on_disk("volume_snapshot", disk, "monday")
+        assert "is not the one" in str(task.result())
+
+
+@pytest.mark.parametrize("primary", ["alpha", "beta"])
+def test_nor_does_a_suspended_rollback(site, alpha, primary):
+    disk = site.storage(primary).alloc(site.new_guest())
+    wait_healthy(site.nodes["alpha"], disk)
+    site.nodes[primary].wait_primary(disk)
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    fifo = str(alpha.lock_folder / "rollback.fifo")
+    os.mkfifo(fifo)
+    call = ("volume_snapshot_rollback", alpha.config, alpha.name, disk, "monday")
+    pause = {"pauses_before": "snapshot-rollback", "pauses_at": [fifo]}
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(refusal, alpha.call, *call, **pause)
         with paused_at(fifo):
             alpha.on_disk("volume_snapshot_delete", disk, "monday")
             alpha.on_disk("volume_snapshot", disk, "monday")

@@ -28,12 +28,12 @@ use PVE::Storage::Custom::Repl::Daemon qw(
     checked fail has_code is_interruption number open_device patiently refuse_old_daemon unless_code
 );
 use PVE::Storage::Custom::Repl::Files qw(
-    guarded_task_link random_hex record_time record_undos recorded_times recorded_undos replace_link
-    targets_of_tasks task_link with_lock_of
+    guarded_task_link random_hex record_snapshot record_undos recorded_snapshot recorded_undos
+    replace_link targets_of_tasks task_link with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
+    may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -79,6 +79,8 @@ my $SETTLE_WAIT_S = 30;
 my $ACTIVATE_WAIT_S = 90;
 my $GROW_WAIT_S = 60;
 my $SNAPSHOT_LIST_TIMEOUT_S = 40;
+# How long a new snapshot may take to be listed. Its guest may be frozen meanwhile.
+my $NEW_SNAPSHOT_WAIT_S = 5;
 
 # The errors of a cluster that is starting or failing over.
 my @UNSETTLED = qw(
@@ -1147,12 +1149,20 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
         require_synced($daemon, $disk, $has_device && $doubt);
     };
     eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
-
-    # The snapshot is complete, so only the check of `require_snapshot` is lost without its time.
-    my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
-    my @times = map { number($_->{made_at_s}) } grep { $_->{name} eq $name } $listed->@*;
-    record_time($volume, $disk->{id}, $name, max(@times));
+    record_new_snapshot($daemon, $disk, $name);
     return;
+}
+
+# The snapshot is complete, so only the check of `require_snapshot` is lost without its record.
+sub record_new_snapshot ($daemon, $disk, $name) {
+    my $volume = volume_of($disk);
+    my $find = sub { newest_named($volume, $name, snapshots($daemon, $volume)) };
+
+    # A replica that is catching up hears of it a moment later.
+    my $await = sub { patiently($NEW_SNAPSHOT_WAIT_S, ['NO_SUCH_SNAPSHOT'], $find) };
+    my $snapshot = unless_code([@UNSETTLED, 'NO_SUCH_SNAPSHOT'], $await);
+    return record_snapshot($disk->{volid}, $name) if !$snapshot;
+    return record_snapshot($disk->{volid}, $name, $snapshot->{id}, snapshot_time($disk, $name));
 }
 
 # With cache=unsafe, only the daemon's sync brings the guest's flushed writes into the snapshot.
@@ -1176,7 +1186,7 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $name = snapshot_name($snapname);
     await_primary($daemon, $disk);
     remove_snapshot($daemon, volume_of($disk), $name);
-    record_time(volume_of($disk), $disk->{id}, $name, undef);
+    record_snapshot($disk->{volid}, $name);
     return;
 }
 
@@ -1216,18 +1226,36 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snapname, @
     return 1;
 }
 
-# Return the snapshot's entry. If all copies of it are lost, a replica that returns can bring back
-# an earlier one with its name. A later one is right, because release 0.5 records no time.
+# Return the snapshot's entry. A replica that returns can bring back an earlier one with its name.
+# A clock may have been wrong, so only the id tells the two apart.
 sub require_snapshot ($daemon, $disk, $name) {
     my $volume = volume_of($disk);
-    my @found = grep { $_->{name} eq $name } snapshots($daemon, $volume);
-    my $taken_s = recorded_times($volume, $disk->{id})->{$name} // 0;
+    my @listed = snapshots($daemon, $volume);
+    my $id = meant_id($disk, $name);
     my $next = "replctl snapshot list $volume";
-    if (any { $_->{made_at_s} < $taken_s } @found) {
-        my $what = "$volume\@$name is older than Proxmox's snapshot of that name.";
-        fail('NO_SUCH_SNAPSHOT', $what, 'its replica was away when the name was reused', $next);
+    if (my $renamed = first { $_->{id} eq $id && $_->{name} ne $name } @listed) {
+        my $what = "Proxmox's snapshot $name is called $volume\@$renamed->{name} now.";
+        fail('NO_SUCH_SNAPSHOT', $what, 'a replica had another one with its name', $next);
     }
-    return $found[0] if @found;
+    if ($id && any { $_->{name} eq $name && $_->{id} ne $id } @listed) {
+        my $what = "$volume\@$name is not the snapshot that Proxmox has taken.";
+        fail('NO_SUCH_SNAPSHOT', $what, 'that name was used twice', $next);
+    }
+    return newest_named($volume, $name, @listed);
+}
+
+# Return the id of Proxmox's snapshot, or '' if it is unknown. The plugin of release 0.5 keeps no
+# records. If that has reused the name, Proxmox has another time for it.
+sub meant_id ($disk, $name) {
+    my ($id, $recorded_s) = recorded_snapshot($disk->{volid}, $name) or return '';
+    my $configured_s = snapshot_time($disk, $name);
+    return $configured_s && $configured_s != $recorded_s ? '' : $id;
+}
+
+sub newest_named ($volume, $name, @listed) {
+    my $found = first { $_->{name} eq $name } reverse @listed;
+    return $found if $found;
+    my $next = "replctl snapshot list $volume";
     my $why = 'a node deletes its oldest snapshots when it runs out of space for them';
     return fail('NO_SUCH_SNAPSHOT', "$volume has no snapshot $name.", $why, $next);
 }
@@ -1238,7 +1266,7 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     vacate($daemon, $disk);
-    require_snapshot($daemon, $disk, $name);
+    $daemon->note_source_id(require_snapshot($daemon, $disk, $name)->{id});
 
     # Unlike the name, the ticket cannot begin a second rollback. Release 0.5 gives none.
     my $result = {};

@@ -198,11 +198,12 @@ sub binding_of ($self, $route, $source = undef) {
     my ($name) = $source ? $source =~ /\A([^@]+)/ : $route =~ m{\Avolumes/([^/]+)/};
     return '' if !$name;
     my $id = $self->{ids}{$name} or return '';
-    my $snapshot_id = $source && $self->{source_id} ? " $self->{source_id}" : '';
+    my $reads_snapshot = $source || $route =~ m{/snapshot-rollback\z};
+    my $snapshot_id = $reads_snapshot && $self->{source_id} ? " $self->{source_id}" : '';
     return "Repl-Volume: $name entry_id $id$snapshot_id\r\n";
 }
 
-# Have a creation copy only the snapshot with this id.
+# Have a creation or a rollback read only the snapshot with this id.
 sub note_source_id ($self, $id) {
     $self->{source_id} = $id;
     return;

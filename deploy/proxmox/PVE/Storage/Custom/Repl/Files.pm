@@ -10,8 +10,8 @@ use File::Basename qw(basename dirname);
 use PVE::Storage::Custom::Repl::Daemon qw(checked fail number);
 
 our @EXPORT_OK = qw(
-    guarded_task_link random_hex record_time record_undos recorded_times recorded_undos replace_link
-    targets_of_tasks task_link with_lock_of
+    guarded_task_link random_hex record_snapshot record_undos recorded_snapshot recorded_undos
+    replace_link targets_of_tasks task_link with_lock_of
 );
 
 # It is in Proxmox's cluster filesystem, because the next task may run on another node.
@@ -86,22 +86,26 @@ sub record_undos ($volume, @ids) {
     return;
 }
 
-# Return by name when Proxmox's snapshots of a volume were taken. Earlier volumes had other ids.
-sub recorded_times ($volume, $id) {
-    my @lines = lines_of("$RECORDS_FOLDER/$volume.taken");
-    return { map { /\A\Q$id\E (\S+) ([0-9]+)\n\z/ } @lines };
+# Return the id of the snapshot that the plugin has taken under this name, and Proxmox's time of it.
+sub recorded_snapshot ($volid, $name) {
+    return map { /\A\Q$name\E ([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(snapshots_path($volid));
 }
 
-# Record a snapshot's time, or with undef forget it. Proxmox's lock of the guest keeps others out.
-sub record_time ($volume, $id, $name, $taken_s) {
-    my $times = recorded_times($volume, $id);
-    return if !$taken_s && !$times->{$name};
-    $times->{$name} = $taken_s;
-    my @lines = map { "$id $_ $times->{$_}" } grep { $times->{$_} } sort keys $times->%*;
-    my $path = "$RECORDS_FOLDER/$volume.taken";
+# Record those two, or without them forget the name. Proxmox's lock of the guest keeps others out.
+sub record_snapshot ($volid, $name, @id_and_time) {
+    return if !@id_and_time && !recorded_snapshot($volid, $name);
+    my $path = snapshots_path($volid);
+    my @lines = grep { !/\A\Q$name\E / } map { /\A(.+)\n\z/ } lines_of($path);
+    push @lines, "$name @id_and_time" if @id_and_time;
     return if @lines ? write_lines($path, @lines) : unlink $path;
-    warn "repl: the time of $volume\@$name is not recorded. Cannot write $path: $!\n";
+    warn "repl: the snapshot $name of $volid is not recorded. Cannot write $path: $!\n";
     return;
+}
+
+# A volume can be renamed, but Proxmox renames no disk that has snapshots.
+sub snapshots_path ($volid) {
+    my $name = $volid =~ s/:/./r;
+    return "$RECORDS_FOLDER/$name.snapshots";
 }
 
 sub lines_of ($path) {

@@ -12,7 +12,7 @@ use PVE::Cluster;
 
 our @EXPORT_OK = qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    lock_of may_be_used_on unsafe_source_of unsafe_writer_of why_not_taken
+    lock_of may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -118,10 +118,20 @@ sub drive_bytes ($drive) {
     return $count * $UNIT_BYTES{$unit};
 }
 
-# Proxmox writes a snapshot's section before it has the disks' snapshots taken.
 sub is_snapshot_with_ram ($disk, $snapname) {
+    return any { /^vmstate:/m } snapshot_sections($disk, $snapname);
+}
+
+# Return the time in the configuration of a snapshot that has the disk, or 0.
+sub snapshot_time ($disk, $snapname) {
+    my ($time_s) = map { /^snaptime: *([0-9]+)/m } snapshot_sections($disk, $snapname);
+    return $time_s // 0;
+}
+
+# Proxmox writes a snapshot's section before it has the disks' snapshots taken.
+sub snapshot_sections ($disk, $snapname) {
     my @sections = map { sections(config_of($_) // '') } guests();
-    return any { /\A\[\Q$snapname\E\]/ && /^vmstate:/m && has_drive($_, $disk) } @sections;
+    return grep { /\A\[\Q$snapname\E\]/ && has_drive($_, $disk) } @sections;
 }
 
 sub is_hibernating ($disk) {
