@@ -44,7 +44,7 @@ class Snapshot:
     order: int
     name: str
     kind: str
-    #: For display and for the schedule.
+    #: For display and for the schedule. Of two snapshots with one name, the later keeps it.
     made_at_s: int
     size_bytes: int
 

@@ -184,7 +184,7 @@ class Cuts:
             self._exchange.next_order(),
             order.name,
             order.kind,
-            volume.wall_clock_s,
+            self._time_for(order.name),
             self._sizes.served_bytes,
         )
         answered, connection = self._ask_peer(snapshot)
@@ -201,6 +201,16 @@ class Cuts:
             yield self._flush()
         yield lambda: not volume.unconfirmed_peers
         self._end(self._verdict(snapshot, stored.value, answered))
+
+    def _time_for(self, name: str) -> int:
+        """Return the time for a new snapshot, which is later than that of a lost one of its name.
+
+        A peer may bring that one back, and in every release the later time keeps the name.
+        """
+        deleted = self._exchange.known_deleted()
+        marked = (each.snapshot for each in self._keeper.index.bookmarks)
+        lost = (each for each in marked if name and each.name == name and each.id not in deleted)
+        return max([self._volume.wall_clock_s, *(each.made_at_s + 1 for each in lost)])
 
     def _on_stored(self, snapshot: Snapshot, error: str) -> None:
         # The wait after failed fetches grows to an hour. An operator who has removed their cause

@@ -141,8 +141,9 @@ class Exchange:
         listed = {*self._deleted, *self.theirs.deleted, *self.of_follower.deleted}
         return listed - self._state.target_ids
 
-    def find(self, name: str) -> Snapshot | None:
-        return next((each for each in reversed(self.known()) if each.name == name), None)
+    def find(self, name: str, *, also_stale: bool = False) -> Snapshot | None:
+        known = self.known(also_stale=also_stale)
+        return next((each for each in reversed(known) if each.name == name), None)
 
     def holders(self, snapshot_id: int) -> list[str]:
         """Return the nodes that are known to hold a snapshot now."""

@@ -316,7 +316,8 @@ class Snapshots(Feature):
 
     def delete(self, number: int, name: str) -> None:
         """Delete a snapshot on both nodes. A peer that is away deletes it when it returns."""
-        snapshot = self.exchange.find(name)
+        # One that only an absent peer holds keeps its name from being used, so it can be deleted.
+        snapshot = self.exchange.find(name) or self.exchange.find(name, also_stale=True)
         if not (verdict := self._judge_deletion(name, snapshot)).ok or snapshot is None:
             self._volume.answer(number, verdict)
             return
