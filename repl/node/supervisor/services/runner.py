@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import itertools
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -45,6 +44,7 @@ from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.survivors import Presence, Survivors, is_program, without_data
 from repl.system.background import spawn
 
 WATCH_PAUSE_S: Final = 2.0
@@ -65,7 +65,6 @@ FORGET_PAUSES_S: Final = (120.0, 1920.0)
 #: The errors that the peer would meet too, so that they make no node unfit.
 BLAMELESS_CODES: Final = ("UNFORMATTED", WAITING)
 
-_PROGRAMS: Final = (UnitService, CommandService)
 _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "mount": MountService,
     "device": DeviceService,
@@ -165,10 +164,7 @@ class Runner:
         self._kept: list[Service] = []
         #: Those that were stopped after a later one had failed to, and are not closed yet.
         self._outlived: set[Service] = set()
-        #: Programs that ran, failed and did not stop. They pin no volume, but may wake up again.
-        self._abandoned: list[Service] = []
-        #: The survivors of which the last start has told the operator.
-        self._told_survivors: list[Service] = []
+        self._survivors = Survivors[Service]()
         self._is_cut_off = False
         self._is_attended = False
         #: The failure of the last stop. `_next_stop`, the duty or a caller has it repeated.
@@ -202,7 +198,9 @@ class Runner:
         self._must_restart = left != configured[: len(left)]
         for each in left:
             known = [service for service in self.services if service.settings == each]
-            self._started[known[0] if known else self._make(each)] = State.UNKNOWN
+            service = known[0] if known else self._make(each)
+            self._started[service] = State.UNKNOWN
+            self._survivors.note_run(service)
         if self.services or left:
             self._start_tasks()
 
@@ -263,21 +261,25 @@ class Runner:
 
     @property
     def survivors(self) -> list[Service]:
-        """The programs that may still run, although a mount or a device before them is gone.
+        """The programs that have not stopped, although a mount or a device before them has."""
+        stopped = [each for each in self._attached if each not in self._started]
+        return without_data(self._in_doubt, self.services, stopped)
 
-        The data may have changed since, and they would overwrite it with what they remember.
-        """
-        in_doubt = (State.UNKNOWN, State.STOPPING)
-        return [
-            each
-            for each, state in self._started.items()
-            if state in in_doubt and isinstance(each, _PROGRAMS) and self._lacks_data(each)
-        ]
+    @property
+    def _in_doubt(self) -> list[Service]:
+        states = (State.UNKNOWN, State.STOPPING)
+        return [each for each, state in self._started.items() if state in states]
 
-    def _lacks_data(self, service: Service) -> bool:
-        """Return whether a mount or a device before it is stopped. An unlisted one comes last."""
-        earlier = itertools.takewhile(lambda each: each is not service, self.services)
-        return any(isinstance(e, AttachedService) and e not in self._started for e in earlier)
+    @property
+    def _attached(self) -> list[Service]:
+        return [each for each in self.services if each.settings.kind in ("mount", "device")]
+
+    async def _without_data(self, services: Sequence[Service]) -> list[Service]:
+        """Return the programs among them that follow a mount or a device which is gone."""
+        if not any(map(is_program, services)):
+            return []
+        missing = [e for e in self._attached if e not in self._started or await e.why_lost()]
+        return without_data(services, self.services, missing)
 
     @property
     def is_down(self) -> bool:
@@ -362,7 +364,7 @@ class Runner:
             self.holds.discard(StopReason.OPERATOR)
             self._group.forget_forks()
         if duty.lets_go:
-            self._told_survivors = []
+            self._survivors.forget_telling()
             self._forget_undoing()
             self._note_unwatched()  # on the next primary
             self._has_given_up = self._is_repeating = False
@@ -575,7 +577,7 @@ class Runner:
             self._must_restart = True
             return
         await self._stop_abandoned()
-        if not self._are_survivors_gone() or not await self._is_group_ready():
+        if not await self._are_survivors_gone() or not await self._is_group_ready():
             return
         for service in self.services:
             if self.state_of(service) is not State.RUNNING and not await self._start(service):
@@ -585,20 +587,21 @@ class Runner:
         self._running_since_s = time.monotonic()
 
     async def _stop_abandoned(self) -> None:
-        for service in self._abandoned.copy():
-            with contextlib.suppress(ReplError):
-                await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
-                service.has_run = False
-                self._abandoned.remove(service)
-                self._save_leftovers()
+        for service in list(self._survivors.abandoned):
+            try:
+                await self._stop(service)
+            except ReplError:
+                self._survivors.abandon(service, await _presence(service))
+            self._save_leftovers()
 
-    def _are_survivors_gone(self) -> bool:
+    async def _are_survivors_gone(self) -> bool:
         """Give up if a mount would appear under a program, unless an operator has ended that."""
-        survivors = [*self.survivors, *filter(self._lacks_data, self._abandoned)]
-        if not survivors or (self._is_attended and survivors == self._told_survivors):
-            self._told_survivors, self._abandoned = [], []
+        survivors = await self._without_data([*self._in_doubt, *self._survivors.abandoned])
+        if self._survivors.admit_start(survivors, self.services, is_attended=self._is_attended):
+            for each in survivors:
+                self._enter(each, State.STOPPED)
+            self._save_leftovers()
             return True
-        self._told_survivors = survivors
         names = " and ".join(each.name for each in survivors)
         why = "it has not stopped since its data was taken away, and could overwrite newer data"
         start = f"replctl services start {self._site.volume}"
@@ -631,6 +634,7 @@ class Runner:
         service.must_force = False
         try:
             await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+            self._survivors.note_adoption(service)
             self._enter(service, State.STARTING)
             await _limited(service, "start", service.start(), service.settings.start_timeout_s)
         except ReplError as error:
@@ -644,7 +648,7 @@ class Runner:
             if service in self.services and not self._reject_if_on_trial(service, error):
                 self._give_up(service, error)
             return False
-        service.has_run = True
+        self._survivors.note_run(service)
         self._enter(service, State.RUNNING)
         self._emit("SERVICE_STARTED", f"{service.name} is started", service=service.name)
         return True
@@ -693,7 +697,7 @@ class Runner:
             if has_survivor:
                 self._outlived.add(service)
             try:
-                await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
+                await self._stop(service)
             except ReplError as error:
                 has_survivor = True
                 self._report(service, error)
@@ -704,10 +708,9 @@ class Runner:
                     if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
                         break  # the demotion is called off, and the rest keeps running
                     continue
-                if service.has_run and isinstance(service, _PROGRAMS):
-                    self._abandoned.append(service)
+                self._survivors.abandon(service, await _presence(service))
             else:
-                service.has_run = False
+                has_survivor |= service in self._survivors.abandoned
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
             self._enter(service, State.STOPPED)
         self._stop_error = first_error
@@ -719,8 +722,22 @@ class Runner:
             self._next_stop.reset()
         else:
             self._next_stop.start()
-        while self._outlived and not (has_survivor or self._started or self._abandoned):
+        while self._outlived and not (has_survivor or self._started or self._survivors.abandoned):
             await _close(self._outlived.pop())
+
+    async def _stop(self, service: Service) -> None:
+        """Stop one service. Raises ReplError."""
+        try:
+            await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
+        except ReplError:
+            # A stop that needs a file on the volume would fail for ever.
+            if not await self._without_data([service]):
+                raise
+            if await _presence(service) is not Presence.GONE:
+                raise
+        # Or it succeeds, because it takes the missing pid file for the end of the server.
+        is_left = await service.keeps_volume_open()
+        self._survivors.abandon(service, Presence.ALIVE if is_left else Presence.GONE)
 
     async def _cut_off(self) -> None:
         """Remove the addresses, then fail the device's requests so that no stop hangs on them.
@@ -747,7 +764,8 @@ class Runner:
         self._notify()
 
     def _save_leftovers(self) -> None:
-        self._leftovers.save([each.settings for each in (*self._started, *self._abandoned)])
+        left = (*self._started, *self._survivors.abandoned)
+        self._leftovers.save([each.settings for each in left])
 
     # Watching.
 
@@ -836,6 +854,14 @@ def mount_point_of(services: Sequence[ServiceSettings]) -> str:
     """Return the directory on which a list mounts its own volume, or ""."""
     own = (each for each in services if each.kind == "mount" and not each.volume)
     return next((each.words[0] for each in own), "")
+
+
+async def _presence(service: Service) -> Presence:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
+            return await service.presence()
+    except OSError:  # the timeout too
+        return Presence.UNKNOWN
 
 
 async def _close(service: Service) -> None:

@@ -11,6 +11,7 @@ from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.runner import Duty, State, StopReason
+from repl.node.supervisor.services.survivors import Presence
 from tests.node.supervisor.services.stage import in_loop, until
 
 
@@ -390,3 +391,22 @@ async def test_a_former_primary_forgets_that_it_has_undone_a_list(on_trial):
     await outcome_of(on_trial, opened, "ab", "ax")
     await leave(opened)
     assert (opened.has_list(listed(on_trial, "ax")), opened.trial_outcome) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("state", "presence"),
+    [("inactive", Presence.GONE), ("failed", Presence.GONE), ("deactivating", Presence.ALIVE)],
+)
+@in_loop
+async def test_unit_is_gone_only_once_it_has_ended(stage, state, presence):
+    (stage.folder / "properties").write_text(f"ActiveState={state}\n")
+    (unit,) = stage.open("unit:app").services
+    assert await unit.presence() is presence
+
+
+@in_loop
+async def test_command_that_has_left_no_process_is_not_known_to_be_gone(stage):
+    opened = stage.open({"service": stage.entry("a"), "monitor": True})
+    await serve(opened)
+    stage.make("fail-monitor-a")
+    assert await opened.services[0].presence() is Presence.UNKNOWN

@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shlex
+from functools import partial
 from pathlib import Path
+from typing import Final
 
+from repl.config.services import ServiceSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
+from repl.node.supervisor.services.kinds.offspring import VARIABLE, Offspring
 from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.survivors import Presence
 from repl.system.background import in_thread
+
+#: How often its processes are searched for after a start. A server may open its files late.
+SEARCHES: Final = 5
+SEARCH_TIMEOUT_S: Final = 2.0
 
 
 class CommandService(Service):
     """A service in the style of an init script. No shell interprets its arguments."""
+
+    def __init__(self, settings: ServiceSettings, site: Site) -> None:
+        super().__init__(settings, site)
+        self._offspring = Offspring(site, settings.name)
+        self._searches_left = 0
+        self._renewal: asyncio.Future[None] | None = None
 
     async def check(self) -> None:
         if not self._is_on_volume:
@@ -43,12 +61,44 @@ class CommandService(Service):
         return self._unavailable(why, f"ls -l {shlex.quote(program)}")
 
     async def start(self) -> None:
-        await self._call("start")
+        await self._call("start", {VARIABLE: self._offspring.id})
+        self._searches_left = SEARCHES
+        await self._note_offspring()
 
     async def stop(self) -> None:
-        await self._call("stop")
+        await self._call("stop", {})
+
+    async def keeps_volume_open(self) -> bool:
+        is_open = True
+        with contextlib.suppress(OSError):  # the timeout too
+            async with asyncio.timeout(BUSY_S):  # it may be exiting
+                while is_open := await in_thread(self._offspring.keeps_volume_open, "find users"):
+                    await asyncio.sleep(RETRY_PAUSE_S)
+                self._offspring.forget()
+        return is_open
+
+    async def presence(self) -> Presence:
+        # A `monitor` that fails proves nothing: the server may hang, or have lost its pid file.
+        if self.settings.monitor and not await self._why_monitor_fails():
+            return Presence.ALIVE
+        return await in_thread(self._offspring.look, f"find the processes of {self.name}")
 
     async def why_lost(self) -> str:
+        if not (why := await self._why_monitor_fails()):
+            await self._note_offspring()
+        return why
+
+    async def _note_offspring(self) -> None:
+        """Note the processes of the running service. While an earlier search hangs, start none."""
+        renew = partial(self._offspring.renew, must_search=self._searches_left > 0)
+        self._searches_left -= 1
+        with contextlib.suppress(OSError):  # the timeout too
+            if self._renewal is None or self._renewal.done():
+                self._renewal = in_thread(renew, f"note the processes of {self.name}")
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                await asyncio.shield(self._renewal)
+
+    async def _why_monitor_fails(self) -> str:
         if not self.settings.monitor:
             return ""
         site, timeout_s = self._site, self.settings.monitor_timeout_s
@@ -70,8 +120,8 @@ class CommandService(Service):
         except OSError:
             return False
 
-    async def _call(self, verb: str) -> None:
-        site = self._site
-        ran = await programs.run_on_host([*self.settings.words, verb], site.variables, site.run)
+    async def _call(self, verb: str, more_variables: dict[str, str]) -> None:
+        site, command = self._site, [*self.settings.words, verb]
+        ran = await programs.run_on_host(command, site.variables | more_variables, site.run)
         if ran.status:
             raise self.failure(verb, ran.last_line)

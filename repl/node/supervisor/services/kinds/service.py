@@ -13,6 +13,7 @@ from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step, Steps
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.survivors import Presence
 from repl.system.background import in_thread
 
 #: How long a routine check trusts that a service has its needs. Finding that out starts programs.
@@ -32,8 +33,6 @@ class Service(ABC):
         self.name = settings.name
         #: The next `stop` must use force if the service is busy.
         self.must_force = False
-        #: It has started, and no stop has succeeded since.
-        self.has_run = False
         #: A later service has failed to stop before the next `stop`, and may keep running.
         self.is_outlived = False
         #: The next `start` finds the service started, perhaps with later ones on top of it.
@@ -101,6 +100,14 @@ class Service(ABC):
     async def why_lost(self) -> str:
         """Return why a service that was started no longer runs; "" if it does, or may."""
         return ""
+
+    async def presence(self) -> Presence:
+        """Return what is known of its processes, after a stop that has failed."""
+        return Presence.UNKNOWN
+
+    async def keeps_volume_open(self) -> bool:
+        """Return whether a process of it is known to have the volume open, after its stop."""
+        return False
 
     async def has_client(self, pid: int) -> bool:
         """Return whether the process, an NBD client, belongs to this service."""

@@ -9,6 +9,7 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit_needs import PROPERTIES, UnitNeeds
+from repl.node.supervisor.services.survivors import Presence
 
 #: The exit status of systemctl for a unit that does not exist.
 _NOT_INSTALLED = 5
@@ -78,6 +79,13 @@ class UnitService(Service):
         if (await programs.run(["systemctl", "is-system-running"])).lines == ["stopping"]:
             return ""
         return f"the unit {self._unit} is not active"
+
+    async def presence(self) -> Presence:
+        found = await _show(self._unit, "ActiveState")
+        if not found:
+            return Presence.UNKNOWN
+        has_ended = "ActiveState=inactive" in found or "ActiveState=failed" in found
+        return Presence.GONE if has_ended else Presence.ALIVE
 
     async def has_client(self, pid: int) -> bool:
         return systemd.unit_of(pid) == self._unit

@@ -1,0 +1,259 @@
+"""A real runner under random failures of its programs, cut-offs, crashes and changed lists."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from repl.config.services import parse_service
+from repl.messages.errors import ReplError
+from repl.node.supervisor.services import local_device, runner
+from repl.node.supervisor.services.group import Group
+from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
+from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.survivors import Presence, Survivors
+
+MOUNT = "mount:/db"
+PROGRAMS = ["unit:a", "unit:b"]
+LISTS = [[MOUNT, *PROGRAMS], [MOUNT, *PROGRAMS], [{"service": MOUNT, "options": "sync"}, *PROGRAMS]]
+#: Only a program whose processes can be seen is guarded once it has left the list.
+SHORT_LISTS = [[MOUNT, "unit:a"], [MOUNT, "unit:b"]]
+TROUBLES = ["start fails", "start is slow", "stop fails", "stop needs data", "stop lies", "hangs"]
+STEPS = ["trouble"] * 3 + ["repeat", "look", "serve", "leave", "hand_over", "hold", "retry"]
+STEPS += ["lose_mount", "exit", "crash", "change"]
+SEEDS = 1000
+LENGTH = 20
+
+
+class Mount(Service):
+    def __init__(self, settings, site, world):
+        super().__init__(settings, site)
+        self.world = world
+
+    async def check(self):
+        pass
+
+    async def start(self):
+        self.world.is_mounted = True
+        self.world.overwriters |= self.world.stale
+
+    async def stop(self):
+        world = self.world
+        if world.is_mounted and world.alive and world.is_held_open and not self.must_force:
+            raise self.failure("stop", "it is busy")
+        world.unmount()
+
+    async def why_lost(self):
+        return "" if self.world.is_mounted else "it is gone"
+
+
+class Program(Service):
+    def __init__(self, settings, site, world):
+        super().__init__(settings, site)
+        self.world = world
+
+    def has(self, trouble):
+        return (self.name, trouble) in self.world.troubles
+
+    async def check(self):
+        pass
+
+    async def start(self):
+        if self.has("start fails"):
+            raise self.failure("start", "it is broken")
+        # What leaves no trace cannot be guarded.
+        is_slow = self.has("start is slow") and self.world.is_seen
+        self.world.alive.add(self.name)
+        if is_slow:
+            raise self.failure("start", "it is slow")
+
+    async def stop(self):
+        world = self.world
+        if self.has("stop fails") or (self.has("stop needs data") and not world.is_mounted):
+            raise self.failure("stop", "it is stuck")
+        if not (self.has("stop lies") and world.is_seen):
+            world.end(self.name)
+
+    async def why_lost(self):
+        return "it is dead" if self.has("hangs") or self.name not in self.world.alive else ""
+
+    async def presence(self):
+        if not self.world.is_seen:
+            return Presence.UNKNOWN
+        return Presence.ALIVE if self.name in self.world.alive else Presence.GONE
+
+    async def keeps_volume_open(self):
+        return await self.presence() is Presence.ALIVE
+
+
+class ModelRunner(Runner):
+    def __init__(self, world):
+        self.world = world
+        group = Group("a", None, None, None)
+        super().__init__(world.start, world.site, group, lambda: None, self._is_never_disturbed)
+        self._leftovers = world
+
+    async def _is_never_disturbed(self, _since_s):
+        return False
+
+    def _make(self, settings):
+        return (Mount if settings.kind == "mount" else Program)(settings, self._site, self.world)
+
+    async def _watch(self):
+        await asyncio.Event().wait()
+
+    async def _cut_off(self):
+        self.world.unmount()
+
+
+class World:
+    """One node. It also stands in for the runner's `Leftovers`."""
+
+    def __init__(self, seed, folder):
+        self.random = random.Random(seed)
+        self.is_seen = self.random.random() < 0.5
+        self.is_held_open = self.random.random() < 0.5
+        self.site = Site("db", "a", folder / "s", 3, "", bool, bool, lambda *_, **__: None, folder)
+        self.start = list(map(parse_service, LISTS[0]))
+        self.is_mounted = False
+        self.troubles, self.alive = set(), set()
+        #: The programs that have outlived a mount, and those of them that have got another.
+        self.stale, self.overwriters = set(), set()
+        self.left, self.trace = [], [seed]
+        self.open(Duty.RUN)
+
+    def load(self):
+        return self.left
+
+    def save(self, started):
+        self.left = list(started)
+
+    def open(self, duty):
+        self.runner = ModelRunner(self)
+        self.runner.open()
+        self.runner.follow(duty)
+
+    def unmount(self):
+        self.is_mounted = False
+        self.stale |= self.alive
+
+    def end(self, name):
+        self.alive.discard(name)
+        self.stale.discard(name)
+
+    async def trouble(self):
+        trouble = self.random.choice(PROGRAMS), self.random.choice(TROUBLES)
+        self.troubles ^= {trouble}
+        return trouble
+
+    async def repeat(self):
+        self.runner._repeat_stop()
+        await self.settle()
+        if self.runner._next_start.is_pending:
+            self.runner._next_start.cancel()
+            self.runner._repeat_start()
+
+    async def look(self):
+        await self.runner.look_for_losses()
+
+    async def serve(self):
+        self.runner.follow(Duty.RUN)
+
+    async def leave(self):
+        self.runner.follow(Duty.LEAVE)
+
+    async def hand_over(self):
+        with contextlib.suppress(ReplError):
+            await self.runner.stop(StopReason.DEMOTION, force=self.runner.is_down)
+            self.runner.follow(Duty.LEAVE)
+        self.runner.release(StopReason.DEMOTION)
+
+    async def hold(self):
+        with contextlib.suppress(ReplError):
+            await self.runner.stop(StopReason.OPERATOR)
+
+    async def retry(self):
+        """An operator ends the programs that a start has named, and no others."""
+        for each in self.runner._survivors._told:
+            self.end(each.name)
+        self.runner.retry()
+
+    async def lose_mount(self):
+        self.unmount()
+
+    async def exit(self):
+        self.end(self.random.choice(PROGRAMS))
+
+    async def crash(self):
+        for task in self.runner._tasks:
+            task.cancel()
+        self.open(self.runner.duty)
+
+    async def change(self):
+        entries = self.random.choice(LISTS + SHORT_LISTS * self.is_seen)
+        self.start = list(map(parse_service, entries))
+        self.runner.change(self.start)
+        return entries
+
+    async def settle(self):
+        with contextlib.suppress(ReplError):
+            await self.runner.await_start()
+
+    async def play(self):
+        await self.settle()
+        for step in self.random.choices(STEPS, k=LENGTH):
+            self.trace.append(f"{step} {await getattr(self, step)() or ''}")
+            await self.settle()
+        return self
+
+    async def recover(self):
+        """Let each program exit, and wait without an operator. Only a stop keeps failing."""
+        await self.play()
+        self.troubles = {(name, "stop needs data") for name in PROGRAMS}
+        self.runner.release(StopReason.OPERATOR)
+        await self.leave()
+        await self.settle()
+        for name in PROGRAMS:
+            self.end(name)
+        for step in (self.serve, self.repeat):
+            await step()
+            await self.settle()
+        return self.runner.state
+
+
+@pytest.fixture(autouse=True)
+def without_devices(monkeypatch):
+    async def nothing(_site):
+        pass
+
+    monkeypatch.setattr(local_device, "thaw", nothing)
+    monkeypatch.setattr(runner, "REPEAT_PAUSES_S", (600, 600))
+
+
+def first_overwrite(folder):
+    async def play(seed):
+        return await World(seed, folder).play()
+
+    worlds = (asyncio.run(play(seed)) for seed in range(SEEDS))
+    return next((each.trace for each in worlds if each.overwriters), None)
+
+
+def test_no_mount_appears_under_a_program_that_has_outlived_one(tmp_path):
+    assert first_overwrite(tmp_path) is None
+
+
+def test_the_model_finds_a_forgotten_program(tmp_path, monkeypatch):
+    monkeypatch.setattr(Survivors, "abandon", lambda self, entry, _: self.note_end(entry))
+    assert first_overwrite(tmp_path)
+
+
+def test_programs_that_are_seen_to_be_gone_need_no_operator(tmp_path):
+    async def recover(seed):
+        world = World(seed, tmp_path)
+        world.is_seen = True
+        assert await world.recover() is State.RUNNING, world.trace
+
+    for seed in range(SEEDS // 4):
+        asyncio.run(recover(seed))
