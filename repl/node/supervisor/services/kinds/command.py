@@ -23,7 +23,6 @@ from repl.system.background import in_thread
 
 #: How often its processes are searched for after a start. A server may open its files late.
 SEARCHES: Final = 5
-SEARCH_TIMEOUT_S: Final = 2.0
 
 
 class CommandService(Service):
@@ -63,7 +62,7 @@ class CommandService(Service):
     async def start(self) -> None:
         await self._call("start", {VARIABLE: self._offspring.id})
         self._searches_left = SEARCHES
-        await self._note_offspring()
+        self._note_offspring()
 
     async def stop(self) -> None:
         await self._call("stop", {})
@@ -85,18 +84,16 @@ class CommandService(Service):
 
     async def why_lost(self) -> str:
         if not (why := await self._why_monitor_fails()):
-            await self._note_offspring()
+            self._note_offspring()
         return why
 
-    async def _note_offspring(self) -> None:
-        """Note the processes of the running service. While an earlier search hangs, start none."""
-        renew = partial(self._offspring.renew, must_search=self._searches_left > 0)
-        self._searches_left -= 1
-        with contextlib.suppress(OSError):  # the timeout too
-            if self._renewal is None or self._renewal.done():
+    def _note_offspring(self) -> None:
+        """Note the running service's processes in the background, unless that is under way."""
+        if self._renewal is None or self._renewal.done():
+            renew = partial(self._offspring.renew, must_search=self._searches_left > 0)
+            self._searches_left -= 1
+            with contextlib.suppress(OSError):
                 self._renewal = in_thread(renew, f"note the processes of {self.name}")
-            async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                await asyncio.shield(self._renewal)
 
     async def _why_monitor_fails(self) -> str:
         if not self.settings.monitor:
