@@ -15,18 +15,20 @@ pytestmark = pytest.mark.slow
 #: It behaves like pg_ctl. `pids` tells the test which processes there have been.
 PROGRAM = """#!/bin/sh
 here=$(dirname "$0")
+# Both nodes see the same processes, so each needs its own file.
+pid=$1/$REPL_NODE.pid
 case $2 in
     start)
         cd "$1"
-        if ! kill -0 "$(cat pid)"; then
+        if ! kill -0 "$(cat "$pid")"; then
             sleep 600 >/dev/null 2>&1 &
-            echo $! | tee pid >>"$here/pids"
+            echo $! | tee "$pid" >>"$here/pids"
         fi
         test ! -e "$here/slow" ;;
     stop)
-        test -e "$here/lenient" -a ! -e "$1/pid" && exit 0
-        test ! -e "$here/slow" && kill "$(cat "$1/pid")" && rm "$1/pid" ;;
-    monitor) kill -0 "$(cat "$1/pid")" ;;
+        test -e "$here/lenient" -a ! -e "$pid" && exit 0
+        test ! -e "$here/slow" && kill "$(cat "$pid")" && rm "$pid" ;;
+    monitor) kill -0 "$(cat "$pid")" ;;
 esac
 """
 
@@ -109,7 +111,7 @@ def test_server_that_a_failed_first_start_has_left_gets_no_mount(pair):
     (alpha.folder / "slow").touch()
     format_and_start(alpha)
     wait_services(alpha, "failed")
-    wait_for(lambda: alpha.ctl_ok("switch", "r0", "--to", "beta"))
+    wait_for(lambda: alpha.ctl_ok("--json", "switch", "r0", "--to", "beta"))
     (alpha.folder / "slow").unlink()
     pair.beta.ctl_ok("demote", "r0")
     alpha.promote("r0")

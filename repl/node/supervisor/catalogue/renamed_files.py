@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from pathlib import Path
 
 from repl.cluster.catalogue.model.entries import VolumeEntry
 from repl.config.settings import NodeSettings
@@ -16,6 +17,7 @@ from repl.disk.replica.renaming import store_name
 from repl.messages.errors import ReplError
 from repl.node import arming_memory
 from repl.node.supervisor.backups import memory
+from repl.node.supervisor.services import leftovers
 from repl.node.supervisor.wastebasket import files
 from repl.system.files import exists
 
@@ -40,6 +42,7 @@ def rename_files(node: NodeSettings, former: str, volume: VolumeEntry) -> None:
         if not is_own:
             return
         _forget_armings(node, former, name)
+        leftovers.follow_rename(Path(node.control).parent, former, name)
         if exists(new_path):  # a volume of the files has left it
             files.set_aside(state_dir, node.name, volume.settings, name)
         files.move_files(state_dir, node.name, volume.settings, former, name)

@@ -6,7 +6,9 @@ and removed after it has stopped. The record counts only until the next boot.
 
 from __future__ import annotations
 
+import contextlib
 import json
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,11 +17,29 @@ from repl.node.logs import logger
 from repl.system.boot import boot_id
 
 
+def record_path(run: Path, volume: str) -> Path:
+    return run / "services" / f"{volume}.json"
+
+
+def processes_folder(run: Path, volume: str) -> Path:
+    """Return where the processes of the volume's commands are noted."""
+    return run / "services" / f"{volume}.pids"
+
+
+def follow_rename(run: Path, former: str, name: str) -> None:
+    """Keep what is known of programs that have not stopped. Raises OSError."""
+    if processes_folder(run, former).exists():
+        shutil.rmtree(processes_folder(run, name), ignore_errors=True)
+    for path_of in (processes_folder, record_path):
+        with contextlib.suppress(FileNotFoundError):
+            path_of(run, former).rename(path_of(run, name))
+
+
 class Leftovers:
     """The record of one volume's started services, which a daemon reads after a crash."""
 
     def __init__(self, run: Path, volume: str) -> None:
-        self._path = run / "services" / f"{volume}.json"
+        self._path = record_path(run, volume)
 
     def load(self) -> list[ServiceSettings] | None:
         """Return the services in the order of their start; None if the record is damaged."""

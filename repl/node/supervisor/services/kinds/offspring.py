@@ -13,11 +13,13 @@ import hashlib
 import json
 import os
 import stat
+import threading
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
 from repl.attach.host.processes import ProcessId
+from repl.node.supervisor.services.leftovers import processes_folder
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.survivors import Presence
 
@@ -32,7 +34,8 @@ class Offspring:
         identity = json.dumps([str(site.control), site.volume, name])
         #: The value of `VARIABLE`.
         self.id = hashlib.sha256(identity.encode()).hexdigest()[:16]
-        self._path = site.run / "services" / f"{self.id}.pids"
+        file_name = hashlib.sha256(name.encode()).hexdigest()[:16]
+        self._path = processes_folder(site.run, site.volume) / file_name
 
     def look(self) -> Presence:
         """Return whether the processes still run, and note those that use the volume."""
@@ -51,7 +54,8 @@ class Offspring:
         if alive != noted:  # it runs without them, so their end proves nothing
             self._save(alive)
         if alive != noted or must_search:
-            self.look()
+            with contextlib.suppress(OSError):  # the device may go meanwhile
+                self.look()
 
     def keeps_volume_open(self) -> bool:
         """Return whether a noted process still uses the volume, even if that was force-detached."""
@@ -92,10 +96,13 @@ class Offspring:
     def _save(self, users: dict[ProcessId, int]) -> None:
         """Replace the note. If that fails, there is none, which proves nothing."""
         noted = [asdict(each) | {"device": number} for each, number in users.items()]
-        self.forget()
-        with contextlib.suppress(OSError):
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            self._path.write_text(json.dumps(noted))
+        new = self._path.with_name(f".{self.id}.{threading.get_ident()}")
+        try:
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            new.write_text(json.dumps(noted))
+            new.rename(self._path)
+        except OSError:
+            self.forget()
 
 
 def _uses(process: ProcessId, number: int) -> bool:
