@@ -554,8 +554,9 @@ class Receiver:
             peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):
             if kind is Type.ZERO:
-                self._volume.coverage.on_hole_zeroed(offset, length)
-            self._queue(job)
+                self._zero_hole(job)
+            else:
+                self._queue(job)
             return
         self._log_for_extra(seq, offset, length)
         if kind in _RESYNC:
@@ -566,6 +567,20 @@ class Receiver:
             self._queue(job)
             return
         self._hold_for_intents(job)
+
+    def _zero_hole(self, job: ApplyJob) -> None:
+        """Queue the zeroing of a hole of the primary, once the loss of its digests is stored.
+
+        That hole may be damage. No intent would drop the digests of its data after a crash.
+        """
+        coverage = self._volume.coverage
+        uncovered_blocks = coverage.uncovered.count
+        coverage.on_hole_zeroed(job.offset, job.length)
+        if coverage.uncovered.count == uncovered_blocks:
+            self._queue(job)
+        else:
+            self.hold()
+            self._volume.commits.request(lambda: self._proceed(job), with_maps=True)
 
     def _changes_nothing(self, kind: Type, flags: int) -> bool:
         """Return whether a numbered frame leaves the data as it is, and so needs no intent."""

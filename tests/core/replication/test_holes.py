@@ -17,7 +17,9 @@ def trim_all(pair: Pair) -> str:
 
 
 def pair_with_blocks(*offsets: int) -> Pair:
+    """Return a pair whose primary knows from its digests that all other blocks are zeroes."""
     pair = established_pair()
+    pair.alpha.volume.coverage.restart(1, is_zeroes=True)
     for offset in offsets:
         pair.alpha.write(offset, data(1))
     pair.advance(5)
@@ -49,6 +51,20 @@ def test_trim_marks_only_what_held_data(offsets: tuple[int, ...], peer: str) -> 
         assert pair.alpha.volume.maps.dirty["beta"].set_bytes == len(offsets) * BLOCK
         meet(pair)
     assert pair.equal() and not any(pair.beta.disk)
+
+
+@pytest.mark.parametrize("is_cut_first", [True, False])
+def test_primary_without_digests_trusts_no_hole_that_the_peer_may_miss(is_cut_first: bool) -> None:
+    pair = established_pair()
+    pair.beta.disk[:BLOCK] = data(9)
+    if is_cut_first:
+        pair.cut()
+    pair.alpha.write(0, SIZE, kind=WriteKind.TRIM)
+    while pair.alpha.step():
+        pass
+    pair.cut()
+    pair.advance(2)
+    meet(pair)
 
 
 def test_hole_that_the_absent_peer_lacks_stays_dirty() -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
+from tests.e2e.disks.test_lost_blocks import WITHOUT_DIGESTS
 from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_damage import (
     BLOCK,
@@ -16,9 +17,12 @@ from tests.e2e.verify.test_damage import (
     block_of,
     read,
     start_covered,
+    switch,
     wait_cold,
+    wait_covered,
+    write,
 )
-from tests.e2e.verify.test_verify import UNSAMPLED, damage
+from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, wait_for
 
@@ -116,6 +120,41 @@ def test_a_zeroed_hole_that_was_damage_is_readable_after_a_crash(small_pair):
         node.kill()
     small_pair.start_in_sync(primary=small_pair.alpha)
     assert read(small_pair.alpha, UNSAMPLED) == bytes(BLOCK)
+
+
+def start_with_digests_only_on_beta(pair):
+    pair.alpha.volumes = (WITHOUT_DIGESTS,)
+    pair.alpha.write_config()
+    pair.start_in_sync(primary=pair.alpha)
+    write(pair.alpha, 0, DATA)
+    verify(pair.alpha)
+    wait_covered(pair.beta)
+    wait_cold(*pair.nodes)
+
+
+@slow
+@default_cache_only
+def test_a_heal_does_not_undo_the_zeroing_of_a_hole_by_a_primary_without_digests(small_pair):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    lose_beta(small_pair)
+    zero_a_hole_that_is_damage(alpha)
+    small_pair.beta.start()
+    small_pair.wait_in_sync()
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == bytes(BLOCK)
+
+
+@slow
+@default_cache_only
+def test_no_digest_of_the_secondary_accuses_a_zeroed_hole_after_a_crash(small_pair):
+    start_with_digests_only_on_beta(small_pair)
+    zero_a_hole_that_is_damage(small_pair.alpha)
+    for node in small_pair.nodes:
+        node.kill()
+    small_pair.start_in_sync(primary=small_pair.alpha)
+    switch(small_pair, small_pair.beta)
+    assert read(small_pair.beta, UNSAMPLED) == bytes(BLOCK)
 
 
 @slow
