@@ -146,6 +146,8 @@ class Check:
         self.is_over = False
         #: The blocks for which `Aim.source_id` holds. None until the first comparison.
         self._ordered: int | None = None
+        #: Whether damage that the operator keeps gets new digests.
+        self._has_accepted = False
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
     def _compare(self) -> None:
@@ -232,6 +234,21 @@ class Check:
             self.outcome.is_declined = True
             self._finish()
         return not self.is_over
+
+    def _once_accepted(self, then: Callable[[], None]) -> None:
+        """Call `then` when the digests of the damage that a repair has accepted are stored.
+
+        The reservation lasts until then. A client's request would find that damage anew.
+        """
+
+        def on_stored(here: VerifyResult, there: VerifyResult) -> None:
+            if self._goes_on(here, there):
+                then()
+
+        if self._has_accepted and not self.is_over:
+            self._replicas.ask_both(VerifyRequest(VerifyStep.STORE), on_stored)
+        else:
+            then()
 
     def _take_patches(self, mask: int, read: VerifyResult) -> None:
         """Add the blocks that another replica was asked for to the outcome."""
@@ -353,7 +370,7 @@ class _Check(Check):
             return
         if self._is_in_sync and (here.stored or there.stored):
             self._adopt(proof, here)
-        self._complete(proof)
+        self._once_accepted(partial(self._complete, proof))
 
     def _condemn(self, proof: UnitProof, here: VerifyResult, there: VerifyResult) -> None:
         """Keep the condemnation rule. A resync's target is told by `_outdate_there` instead."""
@@ -500,6 +517,7 @@ class _Check(Check):
             # Without a proof, two that agree must not outvote the third replica.
             mask &= proof.unequal
         accepted = proof.damaged_here & ~proof.unequal & self._chosen
+        self._has_accepted = bool(accepted)
         proof.damaged_here &= ~accepted
         proof.damaged_there &= ~accepted
         for blocks, digests in (

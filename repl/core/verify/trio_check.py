@@ -79,7 +79,7 @@ class TrioCheck(Check):
             return
         if any(answer.stored for answer in answers):
             self._adopt(proof, answers[HERE])
-        self._complete(proof)
+        self._once_accepted(partial(self._complete, proof))
 
     def _condemn(self, proof: TrioProof) -> None:
         """Keep the condemnation rule."""
@@ -209,6 +209,7 @@ class TrioCheck(Check):
     def _adopt(self, proof: TrioProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
         accepted = proof.damaged[HERE] & ~proof.unequal & self._chosen
+        self._has_accepted = bool(accepted)
         proof.damaged = [blocks & ~accepted for blocks in proof.damaged]
         for blocks, digests in (
             (proof.adoptable & ~accepted, proof.expected),

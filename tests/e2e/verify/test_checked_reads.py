@@ -1,7 +1,9 @@
 """A client reads damage that nobody has listed, on real daemons."""
 
+import contextlib
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -22,7 +24,8 @@ from tests.e2e.verify.test_damage import (
     wait_covered,
     write,
 )
-from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
+from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, verify
+from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, wait_for
 
@@ -197,3 +200,21 @@ def test_off_serves_what_the_disk_has(small_pair):
     start_covered(small_pair)
     damage(small_pair.alpha, UNSAMPLED)
     assert read(small_pair.alpha, UNSAMPLED) != block_at(UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_reads_of_lost_blocks_do_not_stop_their_repair(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    lost = range(UNSAMPLED, UNSAMPLED + 40 * BLOCK, 2 * BLOCK)
+    for node in small_pair.nodes:
+        for offset in lost:
+            damage(node, offset, bytes(BLOCK))
+    verify(alpha, exit_status=10)
+    with connected(alpha) as client, ThreadPoolExecutor(1) as pool:
+        repair = pool.submit(verify, alpha, *REPAIR, "alpha", "--rate", "32K")
+        while not repair.done():
+            with contextlib.suppress(libnbd.load().Error):
+                client.pread(40 * BLOCK, UNSAMPLED)
+    assert repair.result()["run"]["state"] == "finished"
