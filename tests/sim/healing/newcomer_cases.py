@@ -20,6 +20,7 @@ from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.moves.moves import Moves
 from repl.core.resync.source import Source
 from repl.core.verify.digests import Digests
+from repl.core.verify.pieces import Check
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
@@ -106,7 +107,9 @@ def a_client_writes_the_whole_block(move: Zeroed) -> None:
 
 @case
 def a_repair_accepts_the_damage_long_before_its_digest_is_stored(move: Zeroed) -> None:
-    with mock.patch.object(Digests, "_start_batch"):
+    # The reservation would hold the resync back, but it ends with its term.
+    without_reservation = mock.patch.object(Check, "_once_accepted", lambda _self, then: then())
+    with mock.patch.object(Digests, "_start_batch"), without_reservation:
         move.repair_from(move.staying)
         move.pair.scenario.run(3.0)
     move.pair.scenario.run(5.0)
