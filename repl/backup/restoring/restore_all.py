@@ -87,6 +87,23 @@ def command_for(store: Store, backup: Manifest) -> str:
     return f"replctl backup restore --all {store.backend.words} {backup.id}"
 
 
+def is_found_blank(client: Client, name: str) -> bool:
+    """Return whether a volume is blank. Raises ReplError unless this node is its primary.
+
+    Another node cannot read it, and the usage in the listing may be minutes old.
+    """
+    try:
+        status = onto_volume.require_primary(client, name)
+    except Refused as refusal:
+        refusal.what = f"It is not known whether {name} has its data."
+        raise
+    # A volume that a device holds admits no other reader, so only its usage can tell.
+    if status.get("holder") and (usage := status.get("usage")):
+        # It may share all its blocks with a clone.
+        return not (usage["backing_bytes"] or usage.get("shared_bytes"))
+    return onto_volume.is_blank(Target.of(client, name))
+
+
 class ClusterRestore:
     """One run on this node. `announce` takes each backup before it is written."""
 
@@ -152,8 +169,7 @@ class ClusterRestore:
                 volume.backup = self._choose(volume, volumes)
                 return True
             line = line_of(self._client, name)["id"]
-            if (held := descent.held(self._store, line) or self._held(name)) is not None:
-                self._take_up(volume, held)
+            if self._take_up(volume, line) is not None:
                 return False
             if volume.backup is None and self._is_source(name, line):
                 return False
@@ -200,16 +216,13 @@ class ClusterRestore:
             self._create(name, volume.backup)
         # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
         line = line_of(self._client, name)["id"]
-        held = descent.held(self._store, line) or self._held(name)
         is_own = False
-        if held is not None:
-            self._take_up(volume, held)
-        elif volume.backup is None and self._is_source(name, line):
-            volume.notes.append("it is left as it is, because the latest backup is its own.")
-            return
-        elif self._runs_under_another_name(volume):
-            return
-        else:
+        if (held := self._take_up(volume, line)) is None:
+            if volume.backup is None and self._is_source(name, line):
+                volume.notes.append("it is left as it is, because the latest backup is its own.")
+                return
+            if self._runs_under_another_name(volume):
+                return
             # A schedule may have backed the blank volume up already.
             volume.backup = self._choose(volume, volumes, without_line=line)
             is_own = self._fill(volume, volume.backup)
@@ -240,11 +253,17 @@ class ClusterRestore:
 
     def _has_got(self, name: str, volume_ids: list[str], backup_id: str) -> bool:
         """Return whether this backup was restored onto a volume, under any of its ids."""
-        held = [descent.held(self._store, each) for each in volume_ids]
-        if not any(held):  # the store may be read-only
-            with contextlib.suppress(ReplError):
-                held.append(self._held(name))
-        return backup_id in held or SALVAGED_STEM + backup_id in held
+        wanted = (backup_id, SALVAGED_STEM + backup_id)
+        recorded = [descent.held(self._store, each) for each in volume_ids]
+        if any(recorded):
+            return any(each in wanted for each in recorded)
+        held = None
+        with contextlib.suppress(ReplError):  # the store may be read-only, so ask the volume
+            held = self._held(name)
+        if held is None or held not in wanted:
+            return False
+        self._require_not_undone(name, held)
+        return True
 
     def _is_untouched(self, name: str, entry: dict[str, Any], held: str) -> bool:
         """Return whether neither a write nor an operator's `set` has followed that restore."""
@@ -253,14 +272,21 @@ class ClusterRestore:
         listing = self._client.run(SnapshotList(), name)
         return listing.get("unwritten_since") == RESTORED_STEM + held
 
-    def _take_up(self, volume: VolumeRestore, held: str) -> None:
-        """Go on with a volume to which an earlier run has given its data."""
+    def _take_up(self, volume: VolumeRestore, line: str) -> str | None:
+        """Go on with a volume to which an earlier run has given its data. Return that backup."""
+        recorded = descent.held(self._store, line)
+        if (held := recorded or self._held(volume.name)) is None:
+            return None
         held_id = held.removeprefix(SALVAGED_STEM)
         if volume.backup is not None and volume.backup.id != held_id:
             raise has_data(self._store, volume.name)
         volume.is_salvaged = held != held_id
         volume.backup = next(self._store.manifests_of([held_id]), None)
+        # Even after a refusal, that backup decides the instant of the volumes that it mounts.
+        if not recorded:
+            self._require_not_undone(volume.name, held)
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
+        return held
 
     def _is_source(self, name: str, line: str) -> bool:
         """Return whether no other fork of this name has a backup that this one lacks."""
@@ -328,7 +354,7 @@ class ClusterRestore:
         return False
 
     def _held(self, name: str) -> str | None:
-        """Return the backup that was restored onto a volume, or None if that is still to do."""
+        """Return the backup that a volume's snapshots name, or None if it is still to restore."""
         if self._client.volume(name).get("standby"):
             raise has_data(self._store, name)
         listing = self._client.run(SnapshotList(), name)
@@ -348,38 +374,29 @@ class ClusterRestore:
                 (held := mark.removeprefix(RESTORED_STEM)).removeprefix(SALVAGED_STEM)
             )
         ]
-        if has_undo or not restored:
-            return None
-        if listing.get("unwritten_since") != RESTORED_STEM + restored[-1]:
-            self._require_not_undone(name, restored[-1].removeprefix(SALVAGED_STEM))
-        return restored[-1]
+        return restored[-1] if restored and not has_undo else None
 
-    def _require_not_undone(self, name: str, backup_id: str) -> None:
-        """Raise Refused if a volume is blank although it has the bookmark of a backup with data.
+    def _require_not_undone(self, name: str, held: str) -> None:
+        """Raise ReplError unless a volume with the bookmark of a restore is known to have data.
 
         A restore that is interrupted at its very end is rolled back, and leaves the bookmark.
         """
-        if not self._is_blank(name):
+        if self._client.run(SnapshotList(), name).get("unwritten_since") == RESTORED_STEM + held:
             return
+        backup_id = held.removeprefix(SALVAGED_STEM)
         backup = next(self._store.manifests_of([backup_id]), None)
-        if backup is None or not backup.stored_pages():
+        if backup is not None and not backup.stored_pages():
             return
-        command = f"replctl backup restore {self._store.backend.words} {backup_id} --volume {name}"
+        if not is_found_blank(self._client, name):
+            return
+        wanted = backup_id if backup else "ID"
+        command = f"replctl backup restore {self._store.backend.words} {wanted} --volume {name}"
         raise Refused(
             f"{name} is not restored.",
             f"it is blank: its restore of backup {backup_id} was undone, or a client has erased it",
-            Advice(Step("to give it that backup", command, where="its primary")),
+            Advice(Step("to restore it", command, where="its primary")),
             code="RESTORE_INTERRUPTED",
         )
-
-    def _is_blank(self, name: str) -> bool:
-        """Only the primary can read a volume. Another node goes by the space that it takes."""
-        entry = self._entry(name) or {}
-        if entry.get("primary") == self._node:
-            return onto_volume.is_blank(Target.of(self._client, name))
-        usage = (entry.get("usage") or {}).get(entry.get("primary")) or {}
-        # A volume may share all its blocks with a clone.
-        return usage.get("backing_bytes") == 0 and not usage.get("shared_bytes")
 
     def _blank_undos(self, target: Target) -> list[str]:
         listed = self._client.run(SnapshotList(), target.volume)["snapshots"]

@@ -1,11 +1,14 @@
 """A restored volume changes before `restore --all` enables its services and its schedule."""
 
+import json
 import os
 from unittest import mock
 
 import pytest
 
-from repl.backup.restoring import onto_volume
+from repl.api.client import Client
+from repl.api.commands import Acquire
+from repl.backup.restoring import onto_volume, restore_all
 from repl.backup.store.directory import Directory
 from repl.cli.main import main
 from tests.backup.scene import back_up_together, new_store
@@ -19,6 +22,7 @@ from tests.support.listing import ctl, listed
 
 pytestmark = pytest.mark.slow
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
+RESTORE_ALL = ("backup", "restore", "--all", "far")
 
 
 @pytest.fixture
@@ -78,27 +82,69 @@ def test_the_backups_retention_replaces_none_that_is_set_while_a_service_starts(
         assert listed(alpha, "data")["settings"]["backup"]["keep"] == {"last": 50}
 
 
-def test_a_volume_whose_restore_was_undone_does_not_pass_for_restored(tmp_path):
+@pytest.fixture
+def undone(tmp_path):
+    """Yield a pair whose volume `data` is blank, and has the bookmark of its restore."""
     store = new_store(Directory(tmp_path / "store"), None)
     back_up_together(store, settings={"snapshot_size": 1 << 30}, data=image("a"))
-    words = ["backup", "restore", "--all", "far"]
     with cluster(tmp_path / "store", 2) as nodes:
         alpha = nodes["alpha"]
         # This leaves what a power cut does between the restore's snapshot and its end.
         with mock.patch.object(onto_volume, "tidy", side_effect=KeyboardInterrupt):
-            main(["--socket", str(alpha.control), *words])
+            main(["--socket", str(alpha.control), *RESTORE_ALL])
         blank = min(steps.holders(alpha, "data"))
         ctl(alpha, "snapshot", "rollback", "data", blank, "--confirm=data")
         for name in steps.holders(alpha, "data"):
             if name.startswith("before-"):
                 ctl(alpha, "snapshot", "delete", "data", name)
-        refusal = alpha.ctl(*words)
-        assert refusal.returncode
-        wait_for(lambda: nodes["beta"].ctl(*words).returncode, what="the secondary's refusal")
-        advice = refusal.stderr.rpartition("replctl ")[2].split()
-        ctl(alpha, *advice[:6], "--confirm=data")
-        ctl(alpha, *words)
-        assert any(steps.read(alpha, "data"))
+        yield nodes
+
+
+def failure_on(node):
+    """Run `restore --all`, and return the code with which it fails for its only volume."""
+    (volume,) = json.loads(node.ctl("--json", *RESTORE_ALL).stdout)["volumes"]
+    return volume["error"] and volume["error"]["code"]
+
+
+def test_a_volume_whose_restore_was_undone_does_not_pass_for_restored(undone):
+    alpha = undone["alpha"]
+    refusal = alpha.ctl(*RESTORE_ALL)
+    assert refusal.returncode
+    advice = refusal.stderr.rpartition("replctl ")[2].split()
+    ctl(alpha, *advice[:6], "--confirm=data")
+    ctl(alpha, *RESTORE_ALL)
+    assert any(steps.read(alpha, "data"))
+
+
+def test_only_the_primary_tells_whether_a_restore_was_undone(undone):
+    alpha, beta = undone
+    assert failure_on(beta) == "NOT_PRIMARY"
+    ctl(alpha, "failover", "pause", "data")
+    ctl(alpha, "demote", "data")
+    wait_for(lambda: not listed(beta, "data")["primary"])
+    assert failure_on(beta) == "NOT_PRIMARY"
+    ctl(alpha, "promote", "data")
+    assert failure_on(alpha) == "RESTORE_INTERRUPTED"
+
+
+def test_an_undone_restore_does_not_pass_under_another_name(undone):
+    alpha = undone["alpha"]
+    ctl(alpha, "rename", "data", "shop")
+    assert failure_on(alpha) == "RESTORE_INTERRUPTED"
+
+
+def test_an_undone_restore_does_not_pass_while_the_volume_is_held(undone):
+    alpha = undone["alpha"]
+    Client(str(alpha.control)).run(Acquire(node="beta"), "data")
+    wait_for(lambda: not alpha.volume("data")["usage"]["backing_bytes"])
+    assert failure_on(alpha) == "RESTORE_INTERRUPTED"
+
+
+def test_a_held_volume_that_shares_all_its_blocks_is_not_blank():
+    client = mock.Mock()
+    status = {"holder": {"node": "beta"}, "usage": {"backing_bytes": 0, "shared_bytes": 4096}}
+    with mock.patch.object(onto_volume, "require_primary", return_value=status):
+        assert not restore_all.is_found_blank(client, "data")
 
 
 def back_up_service(node, folder):
