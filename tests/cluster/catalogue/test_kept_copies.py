@@ -450,10 +450,11 @@ def test_nothing_changes_a_second_copy_by_itself(entries, is_second):
     assert ("snapshots" in volume.settings) != is_second
 
 
-def test_a_node_of_release_0_5_makes_no_second_copy_of_a_standby():
-    standby = replace(LIVE, standby=Standby("far", "db", "1", 30))
+@pytest.mark.parametrize(("entry", "others"), [(LIVE, []), (TOMBSTONE, [HEIR])])
+def test_a_node_of_release_0_5_makes_no_second_copy_of_a_standby(entry, others):
+    standby = replace(entry, standby=Standby("far", "db", "1", 30))
     with pytest.raises(ReplError) as refusal:
-        second_copy(standby, level=RENAME_LEVEL)
+        second_copy(standby, *others, level=RENAME_LEVEL)
     assert refusal.value.code == "PEER_TOO_OLD"
 
 

@@ -56,6 +56,7 @@ class Answer:
     #: The first reason why it would not fail over, apart from the voters; or "".
     failover_blocker: str = ""
     undo_versions: int = 0
+    is_standby: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -394,11 +394,18 @@ def _advice_to_choose(
 
 
 def revive(
-    view: ClusterView, order: Undelete, choice: Choice, kept: Kept, random_id: RandomId
+    view: ClusterView,
+    order: Undelete,
+    choice: Choice,
+    kept: Kept,
+    random_id: RandomId,
+    *,
+    is_standby: bool = False,
 ) -> tuple[VolumeEntry, list[str]]:
     """Return the new volume, and notes on the spared copies and the settings that it does not get.
 
     kept: the chosen copy as its node has reserved it, with its settings.
+    is_standby: a node has answered that one of the copy's `relatives` is a standby.
     """
     node = choice.chosen.node
     name, replica_id = order.new_name, random_id()
@@ -435,9 +442,11 @@ def revive(
     settings, notes = _usable_settings(view, volume, kept, twins)
     if twins:
         volume = replace(volume, provenance=replace(choice.provenance, is_second_copy=True))
-    if any(each.standby for each in twins):
+    if twins and (is_standby or any(each and each.standby for each in (old, *twins))):
         _require_not_following(view, order, node)
-        notes.append(f"It is no standby, because {twins[0].name} is another copy of the same one.")
+        cause = f"{twins[0].name} is another copy of the same one"
+        advice = f"To make it one:  replctl backup follow STORE SOURCE {name}"
+        notes.append(f"It is no standby, because {cause}. {advice}")
     try:
         label = owners.last_label(view.catalogue, kept.entry_id)
         volume = owners.labelled(view.catalogue, volume, label)
@@ -526,12 +535,17 @@ def _with_further_replica(
     raise placement.no_place_beside(view, volume, volume.nodes)
 
 
+def relatives(view: ClusterView, kept: Kept) -> list[VolumeEntry]:
+    """Return a kept copy's volume if that still exists, and those that were undeleted from it."""
+    found = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
+    return found + [each for each in heirs_of(kept, view.catalogue) if each not in found]
+
+
 def _twins(
     view: ClusterView, volume: VolumeEntry, kept: Kept, is_current: bool
 ) -> list[VolumeEntry]:
     """Return the other copies of the volume that keep its services and schedules off."""
-    twins = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
-    twins += [each for each in heirs_of(kept, view.catalogue) if each not in twins]
+    twins = relatives(view, kept)
     if not is_current or volume.name != kept.name:
         return twins
     # The volume itself returns. A copy that was undeleted only to be read does not replace it.

@@ -146,6 +146,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         leader_id=int(group["leader_id"], 16) if group else 0,
         failover_blocker=next((each["why"] for each in blockers), ""),
         undo_versions=undo["versions"] if undo else 0,
+        is_standby=bool(status.get("standby")),
     )
 
 
