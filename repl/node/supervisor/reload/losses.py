@@ -26,6 +26,10 @@ from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket import files
 
 _REFUSED: Final = "The configuration was not reloaded."
+_PEER_DECIDES: Final = (
+    "While the peer is primary, its own settings apply, and it spares only the snapshots from "
+    "before its own reload."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,16 +44,19 @@ class Loss:
     remedy: str
     #: A lower limit on their space may delete them in spite of the grace.
     may_be_at_once: bool = False
+    #: A peer deletes them by its own files and its own grace while it is primary.
+    is_shared: bool = False
 
     def describe(self, *, dry_run: bool) -> str:
         if self.may_be_at_once:
             return f"The lower snapshot_size may at once delete {self.things}."
         verb = "would" if dry_run else "will"
         wait = describe_duration(self.grace_s)
-        return (
+        text = (
             f"The new settings {verb} delete these sooner, but not within {wait}: {self.things}. "
             f"To prevent that, {self.remedy}."
         )
+        return f"{text} {_PEER_DECIDES}" if self.is_shared else text
 
 
 async def of_reload(before: Config, after: Config, volumes: SupervisedVolumes) -> list[Loss]:
@@ -132,7 +139,8 @@ async def _of_added(config: Config, old: VolumeSettings | None, new: VolumeSetti
         at_stake.append(_only_on_peer(new.name))
     subject = grace.snapshots_of(f"{found.volume_id:016x}")
     remedy = f"give the snapshots of {new.name} their former counts, if those were higher"
-    return Loss(subject, GRACE_S, _listed(at_stake), remedy) if at_stake else None
+    loss = Loss(subject, GRACE_S, _listed(at_stake), remedy, is_shared=bool(new.peers))
+    return loss if at_stake else None
 
 
 async def _stored_subject(state_dir: str, old: VolumeSettings, new: VolumeSettings) -> str:
@@ -164,7 +172,7 @@ async def _of_snapshots(
         things = f"snapshots of {name} that cannot be listed now ({cause})"
         subject = await _stored_subject(state_dir, old, new)
         # No refusal, because `snapshot_size = 0` is the way to open it without its snapshots.
-        return Loss(subject, GRACE_S, things, remedy, is_smaller)
+        return Loss(subject, GRACE_S, things, remedy, is_smaller, is_shared=bool(new.peers))
     held = [each for each in listing["snapshots"] if listing["node"] in each["nodes"]]
     displaced = snapshots.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
     if is_smaller and displaced:
@@ -183,7 +191,8 @@ async def _of_snapshots(
         # The peer's reload may have promised to spare snapshots that this node has not heard of.
         names.append(_only_on_peer(name))
     subject = grace.snapshots_of(listing["volume_id"])
-    return Loss(subject, GRACE_S, _listed(names), remedy) if names else None
+    loss = Loss(subject, GRACE_S, _listed(names), remedy, is_shared=bool(new.peers))
+    return loss if names else None
 
 
 def _only_on_peer(name: str) -> str:
