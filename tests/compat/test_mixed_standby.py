@@ -23,5 +23,8 @@ def test_a_second_copy_is_refused_only_if_its_node_would_update_it(tmp_path):
         create(alpha, "standby")
         ctl(alpha, "backup", "create", "db", "far")
         ctl(alpha, "backup", "follow", "far", "db", "standby")
-        assert code_of(gamma, *retire_on_beta(alpha, "standby")) == "PEER_TOO_OLD"
+        undelete = retire_on_beta(alpha, "standby")
+        assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
+        ctl(alpha, "backup", "activate", "standby")
+        assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
         ctl(gamma, *retire_on_beta(alpha, "db"))

@@ -450,11 +450,20 @@ def test_nothing_changes_a_second_copy_by_itself(entries, is_second):
     assert ("snapshots" in volume.settings) != is_second
 
 
-@pytest.mark.parametrize(("entry", "others"), [(LIVE, []), (TOMBSTONE, [HEIR])])
-def test_a_node_of_release_0_5_makes_no_second_copy_of_a_standby(entry, others):
-    standby = replace(entry, standby=Standby("far", "db", "1", 30))
+FOLLOWED = Standby("far", "db", "1", 30)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        pytest.param([replace(LIVE, standby=FOLLOWED)], id="live"),
+        pytest.param([replace(LIVE, standby_counter=2)], id="activated"),
+        pytest.param([replace(TOMBSTONE, standby=FOLLOWED), HEIR], id="undeleted"),
+    ],
+)
+def test_a_node_of_release_0_5_makes_no_second_copy_of_a_standby(entries):
     with pytest.raises(ReplError) as refusal:
-        second_copy(standby, *others, level=RENAME_LEVEL)
+        second_copy(*entries, level=RENAME_LEVEL)
     assert refusal.value.code == "PEER_TOO_OLD"
 
 

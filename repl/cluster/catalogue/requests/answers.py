@@ -56,7 +56,8 @@ class Answer:
     #: The first reason why it would not fail over, apart from the voters; or "".
     failover_blocker: str = ""
     undo_versions: int = 0
-    is_standby: bool = False
+    #: It is a standby, or is known to have been activated.
+    has_followed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -400,12 +400,12 @@ def revive(
     kept: Kept,
     random_id: RandomId,
     *,
-    is_standby: bool = False,
+    has_followed: bool = False,
 ) -> tuple[VolumeEntry, list[str]]:
     """Return the new volume, and notes on the spared copies and the settings that it does not get.
 
     kept: the chosen copy as its node has reserved it, with its settings.
-    is_standby: a node has answered that one of the copy's `relatives` is a standby.
+    has_followed: a node has answered that one of the copy's `relatives` is or was a standby.
     """
     node = choice.chosen.node
     name, replica_id = order.new_name, random_id()
@@ -442,8 +442,11 @@ def revive(
     settings, notes = _usable_settings(view, volume, kept, twins)
     if twins:
         volume = replace(volume, provenance=replace(choice.provenance, is_second_copy=True))
-    if twins and (is_standby or any(each and each.standby for each in (old, *twins))):
+    family = [each for each in (old, *twins) if each is not None]
+    # A copy from before an activation is still a standby.
+    if twins and (has_followed or any(each.standby or each.standby_counter for each in family)):
         _require_not_following(view, order, node)
+    if twins and any(each.standby for each in family):
         cause = f"{twins[0].name} is another copy of the same one"
         advice = f"To make it one:  replctl backup follow STORE SOURCE {name}"
         notes.append(f"It is no standby, because {cause}. {advice}")
@@ -461,7 +464,7 @@ def revive(
 def _require_not_following(view: ClusterView, order: Undelete, node: str) -> None:
     """Refuse a standby's second copy on a node whose release would go on updating it."""
     if view.lacking_standbys([node]):
-        why = f"the release of {node} would overwrite this copy of a standby with the newest backup"
+        why = f"the release of {node} may overwrite this copy of a standby with the newest backup"
         raise Refused(f"Cannot undelete {order.name}.", why, f"upgrade {node}", code="PEER_TOO_OLD")
 
 

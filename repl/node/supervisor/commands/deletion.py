@@ -342,7 +342,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
             view, order, await participant.inquiry.inventories(view, order.name)
         )
         _require_listed(view, command, choice.chosen.kept.entry_id)
-        is_standby = await _is_of_standby(participant, view, choice.chosen.kept)
+        has_followed = await _has_followed(participant, view, choice.chosen.kept)
         reservation = commands.KeptReserve(kept_id=choice.chosen.kept.id)
         reserved = await participant.inquiry.run(choice.chosen.node, reservation)
         kept = encoding.decode(Kept, reserved["kept"])
@@ -351,7 +351,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
             if (made := undeleting.already_back(view, order)) is not None:
                 return made
             entry, notes[:] = undeleting.revive(
-                view, order, choice, kept, random_id, is_standby=is_standby
+                view, order, choice, kept, random_id, has_followed=has_followed
             )
             return entry
 
@@ -367,12 +367,12 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
     return ordering.result(view, entry, lags, is_changed, notes)
 
 
-async def _is_of_standby(participant: Participant, view: ClusterView, kept: Kept) -> bool:
+async def _has_followed(participant: Participant, view: ClusterView, kept: Kept) -> bool:
     """Ask about a copy's relatives, because a primary of release 0.5 records no standby."""
     for volume in undeleting.relatives(view, kept):
         if view.lacking_standbys(volume.nodes):
             found = await participant.inquiry.answers(volume, filter(view.is_up, volume.nodes))
-            if any(each and each.is_standby for each in found.values()):
+            if any(each and each.has_followed for each in found.values()):
                 return True
     return False
 
