@@ -100,8 +100,9 @@ def attach(
         else:
             volumes.confirm_device(volume)
         found = _with_partitions_settled(found, no_partitions)
-        if beside:
+        if beside or (keep_hold and not found.new):
             # The search for partitions has cached blocks that the other holder may still change.
+            # A device that has stayed open since a migration may have ones that it has changed.
             page_cache.drop(found.device)
         here.pending.remove(volume)
         return found

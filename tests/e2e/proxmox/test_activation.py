@@ -335,6 +335,21 @@ def test_a_guest_that_is_recovered_amid_a_migration_has_the_last_write(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("runs_on", "starts_on"), [("alpha", "beta"), ("beta", "alpha")])
+def test_a_start_gets_no_old_data_from_a_device_that_has_stayed_open_since_a_migration(
+    site, guest, disk, runs_on, starts_on
+):
+    writer, reader = site.storage(runs_on), site.storage(starts_on)
+    site.storage("beta").activate(disk, migrated_from="alpha")
+    with opened(reader.path(disk)):  # as by the host's LVM
+        read(reader.path(disk))
+        write(writer.path(disk), b"the last write")
+        writer.deactivate(disk)
+        site.place(guest, starts_on)
+        assert read(reader.activate(disk)) == b"the last write"
+
+
+@pytest.mark.slow
 def test_a_guest_that_returns_to_a_fenced_node_gets_a_working_device(site, alpha, guest, disk):
     site.place(guest, "beta")
     write(site.storage("beta").activate(disk), b"by beta")
