@@ -195,7 +195,7 @@ class Third(Feature):
         return False
 
     def _is_awaited_member(self, peer: Peer) -> bool:
-        """Return whether this outdated replica resyncs its peer in vain, for want of that node.
+        """Return whether this replica can get no further with its peer, for want of that node.
 
         The settings have turned it away from that member, which still has it as its peer.
         """
@@ -207,7 +207,16 @@ class Third(Feature):
             return False
         awaited = {each.node_id for each in identity.removed_members(volume)}
         is_in_vain = volume.record.outdated and self._peer.source is not None
-        return is_in_vain and theirs.node_id in awaited
+        return (is_in_vain or self._lacks_source(theirs)) and theirs.node_id in awaited
+
+    def _lacks_source(self, theirs: Hello) -> bool:
+        """Return whether this replica is an idle, unfinished copy of the other's generation."""
+        record = self._volume.record
+        if not record.inconsistent or record.fresh or self._source is not None:
+            return False
+        if theirs.inconsistent or theirs.fresh:
+            return False
+        return theirs.lineage[0].id == record.generation.id
 
     def _decline(self, peer: Peer, objection: Reason) -> None:
         """End the connection, and remember what the other node has shown."""

@@ -76,6 +76,12 @@ MUTANTS: tuple[Mutant, ...] = (
         rules=frozenset({Rule.LEDGER}),
     ),
     _bug(
+        "stay-away-from-the-returning-source",
+        "an_inconsistent_member_returns_to_the_source_that_the_settings_had_dropped",
+        Edit("Third._is_awaited_member", " or self._lacks_source(theirs)", ""),
+        rules=frozenset({Rule.CONVERGENCE}),
+    ),
+    _bug(
         "follower-is-a-source",
         "a_former_primary_is_not_promoted_beside_the_follower",
         Edit("Third._objection", "volume.record.is_follower and", "False and"),

@@ -16,6 +16,7 @@ from unittest import mock
 from repl.core import actions as commands
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase
+from repl.core.resync import recovery
 from tests.sim.arbiter import Path
 from tests.sim.client import Client, Load
 from tests.sim.directed import AT, Directed, quiet_scenario
@@ -584,6 +585,30 @@ def an_outdated_member_stays_outdated_beside_an_equal_follower(three: Three) -> 
         raise Violation(Rule.LEDGER, f"{a.name} passes for up-to-date without {b.name}'s write")
     three.world.trio.place_all()
     b.start()
+    three.until(lambda: a.serving or b.serving, 60.0)
+
+
+@case
+def an_inconsistent_member_returns_to_the_source_that_the_settings_had_dropped(
+    three: Three,
+) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.power_off(c)
+    three.until(lambda: not a.core.record.generation.follower)
+    three.write(a)
+    for node in (a, b):
+        three.power_off(node)
+    with mock.patch.object(recovery, "LONG_RECOVERY_BYTES", 0):
+        for node in (a, b):
+            node.start()
+        three.until(lambda: b.core.state.commits.stored.inconsistent)
+    three.power_off(a)
+    three.world.trio.place(b, (c.name,))
+    three.world.trio.place(c, (b.name,))
+    c.start()
+    three.until(lambda: b.core.peer_names == (c.name,))
+    three.world.trio.place_all()
+    a.start()
     three.until(lambda: a.serving or b.serving, 60.0)
 
 
