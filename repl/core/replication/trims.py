@@ -159,15 +159,13 @@ def send_sparse_trim(peer: Peer, write: Write, changes: list[Span], flags: int) 
     """Send a trim of a range with holes. Only `changes` become dirty if the connection ends.
 
     A member gets the holes too. It may have space to free there, and its acknowledgement shows that
-    it has not been promoted. Without digests a hole may be damage, and so becomes dirty too.
+    it has not been promoted.
     """
     assert peer.is_established or not peer.is_named, "the member's holes may differ"
     position = write.offset
     for offset, length in [*changes, (write.offset + write.length, 0)]:
         if position < offset and peer.is_named:
-            seq = send_zeroes(peer, Type.ZERO, position, offset - position, flags | FLAG_HOLE)
-            if not peer.volume.coverage.is_on:
-                peer.note_sent(seq, position, offset - position)
+            send_zeroes(peer, Type.ZERO, position, offset - position, flags | FLAG_HOLE)
         if length:
             seq = send_zeroes(peer, Type.ZERO, offset, length, flags)
             peer.note_sent(seq, offset, length)

@@ -361,16 +361,15 @@ class ClientWrites:
         self._volume.commits.request(lambda: self._launch(write) if epoch == self._epoch else None)
 
     def _holes_may_differ(self) -> bool:
-        """Return whether a replica that is not in sync may have data in a trim's holes.
+        """Return whether another replica or a backup may have data in a trim's holes.
 
-        A member acknowledges writes before its replica is known to be equal. Without digests, any
-        hole may be damage.
+        Without digests, any hole may be damage. And a member acknowledges writes before its replica
+        is known to be equal.
         """
         volume = self._volume
-        if volume.coverage.is_on:
-            return any(peer.mirroring and not peer.is_established for peer in volume.named())
-        are_in_sync = all(peer.is_established for peer in volume.peers_and_extra())
-        return not are_in_sync or bool(volume.intents.unlinked)
+        if not volume.coverage.is_on:
+            return True
+        return any(peer.mirroring and not peer.is_established for peer in volume.named())
 
     def _await_dirty_bits(self, write: Write) -> None:
         """End one hold of a write after the commit that stores its dirty bits."""

@@ -67,6 +67,14 @@ def test_primary_without_digests_trusts_no_hole_that_the_peer_may_miss(is_cut_fi
     meet(pair)
 
 
+def test_primary_without_digests_marks_a_hole_for_the_next_backup() -> None:
+    pair = established_pair()
+    for node in pair.nodes:
+        node.volume.state.gate.open(tracks=True, saves=False)
+    trim_all(pair)
+    assert all(node.volume.maps.changed.all_in(0, SIZE) for node in pair.nodes)
+
+
 def test_hole_that_the_absent_peer_lacks_stays_dirty() -> None:
     pair = pair_with_blocks(EXTENT)
     pair.cut()

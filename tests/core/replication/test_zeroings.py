@@ -164,6 +164,7 @@ def test_all_pieces_are_synced_before_the_reply(fua):
 
 def test_the_secondary_saves_data_that_is_a_hole_on_the_primary():
     beside = Beside(["beta"])
+    beside.alpha.volume.coverage.restart(1, is_zeroes=True)
     beside.alpha.disk[:PIECE] = bytes(PIECE)
     assert beside.saved_for(beside.alpha.write(0, PIECE, kind=TRIM)) == PIECE
     assert not beside.pair.beta.volume.maps.changed.count
@@ -173,6 +174,7 @@ def test_the_secondary_saves_data_that_is_a_hole_on_the_primary():
 def test_what_a_survey_has_only_called_data_is_surveyed_again(monkeypatch):
     beside = Beside(content=data(1) + bytes(BLOCK) + data(1) + bytes(SIZE - 3 * BLOCK))
     alpha, survey = beside.alpha, beside.alpha._data_in
+    alpha.volume.coverage.restart(1, is_zeroes=True)
     answers = [[(0, BLOCK), (2 * BLOCK, SIZE - 2 * BLOCK)]]
     monkeypatch.setattr(
         alpha, "_data_in", lambda *span: answers.pop() if answers else survey(*span)
