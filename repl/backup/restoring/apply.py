@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import time
+from array import array
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final, Protocol
 
 from nbdserver.protocol import (
@@ -47,6 +49,8 @@ WINDOW_REQUESTS: Final = 32
 #: A write may wait for a lost peer, a full disk or an operator's permit.
 REPLY_S: Final = 600.0
 HANDSHAKE_S: Final = 10.0
+#: The length of a request has 32 bits.
+TRIM_BYTES_MAX: Final = 1 << 30
 #: The refusals of `RestoreWrite` that come before the volume depends on its undo snapshot.
 _REFUSED_UNMARKED: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 #: What a chunk needs: nothing, a write over zeroes, or a write over other data.
@@ -117,6 +121,8 @@ def apply(
             except Refused as refusal:
                 is_marked = refusal.code not in _REFUSED_UNMARKED
                 raise
+            if not only_blank:
+                writer.trim_holes(plan.trusted_holes())
             plan.carry_out(writer, writing)
             name = manifest.id
             if isinstance(store, Salvaging) and store.lost_ranges(manifest):
@@ -206,9 +212,16 @@ class RestorePlan:
         self._old = old
         self._size_bytes = size_bytes = old.describe().size_bytes
         assert manifest.size_bytes <= size_bytes
-        self._data = store.flags(size_bytes, old.data())
+        #: The start and the end of each range that has data. A volume may have millions.
+        self._edges = array("Q")
+        for start, length in old.data():
+            self._edges.extend((start, start + length))
+        data = zip(self._edges[::2], self._edges[1::2], strict=True)
+        self._data = store.flags(size_bytes, ((start, end - start) for start, end in data))
         changes = None if base is None else old.changes_since(base)
         self._changed = store.flags(size_bytes, [(0, size_bytes)] if changes is None else changes)
+        #: The chunks in which the volume may have had other data than the backup.
+        self._in_doubt = bytearray(self._changed)
         self.needs = bytearray(len(self._data))
         self.read_bytes = 0
         #: Whether a compared chunk of the volume has anything but zeroes.
@@ -227,6 +240,8 @@ class RestorePlan:
         first = number * store.page_names
         end = min(first + store.page_names, len(self.needs))
         is_blank = name == ZEROES and 1 not in self._data[first:end]
+        if is_blank and name != base_name:
+            self._in_doubt[first:end] = b"\1" * (end - first)
         if is_blank or (name == base_name and 1 not in self._changed[first:end]):
             return
         try:
@@ -239,6 +254,7 @@ class RestorePlan:
         for at in range(first, end):
             found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
             self.meets_data |= found != ZEROES
+            self._in_doubt[at] |= self._changed[at] or held[at - first] != wanted[at - first]
             if found[:DIGEST_BYTES] != wanted[at - first][:DIGEST_BYTES]:
                 self.needs[at] = _BLANK if found == ZEROES else _OTHER
 
@@ -256,6 +272,26 @@ class RestorePlan:
         if data is None:
             return b""
         return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
+
+    def trusted_holes(self) -> Iterator[tuple[int, int]]:
+        """Yield the holes that the comparison has taken for zeroes, and that no write may reach.
+
+        Damage may have made such a hole, and another replica then still has the former data.
+        """
+        chunk_bytes = self._store.chunk_bytes
+        pairs = zip(self._in_doubt, self.needs, strict=True)
+        trusted = bytes(is_doubted and need != _OTHER for is_doubted, need in pairs)
+        starts = chain([0], self._edges[1::2])
+        ends = chain(self._edges[::2], [self._size_bytes])
+        for start, end in zip(starts, ends, strict=True):
+            last = self._store.count_chunks(end)
+            while start < end and (first := trusted.find(1, start // chunk_bytes, last)) >= 0:
+                start = max(start, first * chunk_bytes)
+                stop = min(end, start + TRIM_BYTES_MAX)
+                if (gap := trusted.find(0, first, self._store.count_chunks(stop))) >= 0:
+                    stop = gap * chunk_bytes
+                yield start, stop - start
+                start = stop
 
     def carry_out(self, writer: Sink, progress: Progress = no_progress) -> None:
         """Fetch and write the chunks that differ, and wait for the replies."""
@@ -299,6 +335,16 @@ class Writer:
 
     def send(self, offset: int, length: int, data: memoryview | None) -> None:
         """Write `data`, or zeroes without it."""
+        self._request(offset, length, data)
+        self.written_bytes += length
+
+    def trim_holes(self, holes: Ranges) -> None:
+        """Zero these holes of the primary on every replica. They do not count as written."""
+        for offset, length in holes:
+            self._request(offset, length, None)
+        self.drain()  # later writes may lie in them
+
+    def _request(self, offset: int, length: int, data: memoryview | None) -> None:
         while self._requests >= WINDOW_REQUESTS or self._waiting_bytes >= WINDOW_BYTES:
             self._receive()
         command, size_bytes = (NBD_CMD_TRIM, 0) if data is None else (NBD_CMD_WRITE, length)
@@ -308,7 +354,6 @@ class Writer:
             self._server.sendall(data)
         self._requests += 1
         self._waiting_bytes += size_bytes
-        self.written_bytes += length
 
     def drain(self) -> None:
         while self._requests:

@@ -11,6 +11,7 @@ import pytest
 from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
 from tests.e2e.disks.test_lost_blocks import WITHOUT_DIGESTS
 from tests.e2e.snapshots.steps import connected
+from tests.e2e.snapshots.test_backups import backup
 from tests.e2e.verify.test_damage import (
     BLOCK,
     DATA,
@@ -77,9 +78,13 @@ def test_data_that_has_become_a_hole_is_healed(small_pair):
     assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
+def punch_hole(backing, offset):
+    hole = f"--offset={offset}", f"--length={BLOCK}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, backing], check=True)
+
+
 def zero_a_hole_that_is_damage(node):
-    hole = f"--offset={UNSAMPLED}", f"--length={BLOCK}"
-    subprocess.run(["fallocate", "--punch-hole", *hole, node.backing()], check=True)
+    punch_hole(node.backing(), UNSAMPLED)
     with connected(node) as client:
         client.zero(BLOCK, UNSAMPLED)
         client.flush()
@@ -158,6 +163,45 @@ def test_no_digest_of_the_secondary_accuses_a_zeroed_hole_after_a_crash(small_pa
     small_pair.start_in_sync(primary=small_pair.alpha)
     switch(small_pair, small_pair.beta)
     assert read(small_pair.beta, UNSAMPLED) == bytes(BLOCK)
+
+
+def new_store(pair):
+    store = [str(pair.folder / "store"), "--key-file", str(pair.folder / "key")]
+    backup(pair.alpha, "init", *store)
+    return store
+
+
+@slow
+@default_cache_only
+def test_the_next_backup_has_the_zeroing_of_a_hole_by_a_primary_without_digests(small_pair):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    store = new_store(small_pair)
+    backup(alpha, "create", "r0", *store)
+    zero_a_hole_that_is_damage(alpha)
+    image = small_pair.folder / "image"
+    backup(alpha, "restore", *store, backup(alpha, "create", "r0", *store)["id"], image)
+    assert image.read_bytes()[UNSAMPLED : UNSAMPLED + BLOCK] == bytes(BLOCK)
+
+
+@slow
+@default_cache_only
+def test_a_heal_does_not_undo_a_restore_where_damage_has_made_a_hole(small_pair):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    with connected(alpha) as client:
+        client.zero(BLOCK, UNSAMPLED)
+    store = new_store(small_pair)
+    made = backup(alpha, "create", "r0", *store)
+    offsets = UNSAMPLED, len(DATA) + BLOCK  # beside data, and in an empty chunk
+    for offset in offsets:
+        write(alpha, offset, DATA[:BLOCK])
+    verify(alpha)
+    for offset in offsets:
+        punch_hole(alpha.backing(), offset)
+    backup(alpha, "restore", *store, made["id"], "--volume=r0", "--confirm=r0")
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert [read(alpha, offset) for offset in offsets] == [bytes(BLOCK)] * 2
 
 
 @slow

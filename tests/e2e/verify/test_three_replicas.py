@@ -10,6 +10,7 @@ import time
 import pytest
 
 from tests.e2e.snapshots.steps import connected
+from tests.e2e.verify.test_checked_reads import punch_hole
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import DEADLINE_S, ctl
 from tests.support.three_replicas import (
@@ -99,6 +100,25 @@ def test_a_repair_keeps_the_follower_where_no_digest_decides(nodes):
     assert_all_hold(nodes, "unproven", DATA)
     for node in (primary, secondary):
         assert ctl(node, "undo", "list", "unproven")["versions"]
+
+
+def test_the_next_primary_gives_the_follower_the_zeroing_of_a_hole_that_was_damage(nodes):
+    primary, secondary, follower = create_three(nodes, "holed", "digests=false")
+    write(primary, "holed", DATA)
+    for node in nodes:
+        node.wait_volume(lambda v: not v["hot_extents"], "has no intent", "holed")
+    punch_hole(backings_of(nodes, "holed")[primary.name], FIRST)
+    try:
+        with connected(primary, "holed") as client:
+            follower.freeze()
+            client.zero(BLOCK_BYTES, FIRST)
+            client.flush()
+        ctl(primary, "switch", "holed", f"--to={secondary.name}")
+    finally:
+        follower.kill()
+        follower.start()
+    wait_three(nodes, "holed")
+    assert_all_hold(nodes, "holed", DATA[:FIRST] + bytes(BLOCK_BYTES) + DATA[FIRST + BLOCK_BYTES :])
 
 
 def test_a_snapshot_a_rollback_and_a_grow_reach_all_three(nodes):

@@ -1,0 +1,29 @@
+"""The holes that a restore trims, because another replica may have data in them."""
+
+import pytest
+
+from repl.backup.restoring import apply
+from repl.backup.restoring.apply import RestorePlan
+from repl.backup.taking.create import create
+from tests.backup.scene import CHUNK_BYTES, Image
+
+
+@pytest.mark.parametrize(
+    ("held", "present", "wanted", "trimmed"),
+    [
+        (None, "a...b.", "a..cb.", [(1, 2), (3, 1), (5, 1)]),
+        (None, "ab", "a.", []),
+        ("ab..c.", "ab..c.", "ab..d.", []),
+        ("ab..c.", "a...c.", "a...c.", [(1, 1)]),
+    ],
+    ids=["each hole", "no hole", "a standby's unchanged holes", "a standby's former data"],
+)
+def test_a_restore_trims_the_holes_that_may_be_damage(
+    store, monkeypatch, held, present, wanted, trimmed
+):
+    monkeypatch.setattr(apply, "TRIM_BYTES_MAX", 2 * CHUNK_BYTES)
+    base = held and create(store, Image(held)).manifest
+    backup = create(store, Image(wanted)).manifest
+    # Damage is in no change map.
+    plan = RestorePlan(store, backup, Image(present, hides=range(len(present))), base)
+    assert list(plan.trusted_holes()) == [(at * CHUNK_BYTES, n * CHUNK_BYTES) for at, n in trimmed]
