@@ -121,6 +121,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "write.limit_changes(parts[1:])",
         Rule.ORDER,
         *DATA,
+        features="digests",
     ),
     # Long recoveries.
     mutant(
