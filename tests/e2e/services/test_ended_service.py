@@ -21,6 +21,11 @@ case $2 in
     start)
         cd "$1"
         if ! kill -0 "$(cat "$pid")"; then
+            if test -e "$here/unmarked"; then
+                sleep 600 >/dev/null 2>&1 &
+                echo $! >>"$here/pids"
+                unset REPL_SERVICE_ID
+            fi
             sleep 600 >/dev/null 2>&1 &
             echo $! | tee "$pid" >>"$here/pids"
         fi
@@ -78,17 +83,21 @@ def cut_off(node):
     wait_for_refusal(node)
 
 
+def restart_and_expect_refusal(pair):
+    pair.alpha.stop()
+    pair.alpha.start()
+    pair.wait_in_sync()
+    pair.alpha.promote("r0")
+    wait_for_refusal(pair.alpha)
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_server_that_has_exited_starts_again_although_its_stop_fails(pair, is_restarted):
     alpha = pair.alpha
     format_and_start(alpha)
     cut_off(alpha)
     if is_restarted:
-        alpha.stop()
-        alpha.start()
-        pair.wait_in_sync()
-        alpha.promote("r0")
-        wait_for_refusal(alpha)
+        restart_and_expect_refusal(pair)
     end_servers(alpha)
     wait_services(alpha, "running")
 
@@ -104,6 +113,17 @@ def test_server_that_lives_on_can_write_neither_to_the_volume_nor_beside_it(
     cut_off(alpha)
     with pytest.raises(PermissionError):
         (mount_point(alpha) / "stray").touch()
+
+
+def test_end_of_a_helper_is_not_taken_for_that_of_a_server_without_the_variable(pair):
+    alpha = pair.alpha
+    (alpha.folder / "unmarked").touch()
+    format_and_start(alpha)
+    cut_off(alpha)
+    helper, _server = servers(alpha)
+    helper.signal(signal.SIGKILL)
+    wait_for(lambda: not helper.alive)
+    restart_and_expect_refusal(pair)
 
 
 def test_server_that_a_failed_first_start_has_left_gets_no_mount(pair):

@@ -9,23 +9,26 @@ from tests.support.daemon import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 PROGRAM = """#!/bin/sh
-cd /srv/db
+cd {directory}
 case "$1" in
     start)   sleep 900 >/dev/null 2>&1 & echo $! | tee pid >/run/server ;;
-    stop)    test ! -e pid || { kill "$(cat pid)"; rm pid; } ;;
+    stop)    test ! -e pid || {{ kill "$(cat pid)"; rm pid; }} ;;
     monitor) true ;;
 esac
 """
 
 
 @pytest.fixture
-def outlived(service):  # noqa: F811
-    """The service runs on beta, and alpha's server still exists."""
+def outlived(service, request):  # noqa: F811
+    """The service runs on beta, and alpha's server still exists. It uses only one directory."""
+    directory = getattr(request, "param", "/srv/db")
     service.alpha.ctl_ok("services", "stop", "data")
     for node in service.lab.nodes:
-        (node.folder / "etc/repl/commands/app").write_text(PROGRAM)
+        (node.folder / "etc/repl/commands/app").write_text(PROGRAM.format(directory=directory))
     service.alpha.ctl_ok("services", "start", "data")
     service.wait_ready()
+    # The stop races with the force-detach, and could still find the file.
+    service.alpha.machine.call("rm", f"{directory}/pid")
     service.lab.isolate(service.alpha)
     service.commit_on(service.beta)
     service.lab.mend()
@@ -40,6 +43,7 @@ def switch_to_alpha(group, name):
     return reply["error"]["why"] if "error" in reply else ""
 
 
+@pytest.mark.parametrize("outlived", ["/srv/db", "/srv/wal"], indirect=True)
 def test_the_service_returns_to_a_node_only_when_its_server_has_ended(outlived):
     assert "newer data" in switch_to_alpha(outlived, "data")
     outlived.alpha.machine.call("sh", "-c", "kill $(cat /run/server)")

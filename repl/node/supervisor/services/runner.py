@@ -132,6 +132,7 @@ class Runner:
         self._site = site
         self._group = group
         group.start, group.mounts = settings, other_mounts(settings)
+        site.other_mounts = other_mounts(settings)
         self.services = [self._make(each) for each in settings]
         self.duty = Duty.WAIT
         self.holds: set[StopReason] = set()
@@ -435,6 +436,7 @@ class Runner:
     def change(self, settings: Sequence[ServiceSettings]) -> None:
         """Take another list. The services before the first one that differs keep running."""
         old, self._site.directory = self.services, mount_point_of(settings)
+        self._site.other_mounts = other_mounts(settings)
         if self.has_list(settings):
             return
         self._group.start, self._group.mounts = settings, other_mounts(settings)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from repl.attach.registry import Folder, Phase, Record
@@ -32,6 +32,14 @@ class Site:
     is_in_catalogue: bool = False
     #: The volume whose services mount this one as its holder, or "".
     leader: str = ""
+    #: The directory of each other volume that the services mount.
+    other_mounts: Mapping[str, str] = field(default_factory=dict)
+
+    def of_other(self, volume: str, directory: str) -> Site:
+        """Return the site of a volume that this one's services mount."""
+        return replace(
+            self, volume=volume, directory=directory, leader=self.volume, other_mounts={}
+        )
 
     @property
     def run(self) -> Path:

@@ -60,6 +60,7 @@ class CommandService(Service):
         return self._unavailable(why, f"ls -l {shlex.quote(program)}")
 
     async def start(self) -> None:
+        self._offspring.expect()
         await self._call("start", {VARIABLE: self._offspring.id})
         self._searches_left = SEARCHES
         self._note_offspring()

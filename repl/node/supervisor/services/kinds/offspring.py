@@ -1,8 +1,11 @@
 """The processes that the `start` of a command has left in the background.
 
-They inherit a variable. But a server can run without it, as in a container, or can overwrite its
-environment. So to find none proves nothing. A program counts as gone only if such processes were
-seen to use the volume, and have ended. They are noted in `RUN/services/`, for the next daemon.
+They inherit a variable, which marks them. But a server can run without it, as in a container, or
+can overwrite its environment. So to find none proves nothing. A program counts as gone only if
+marked processes were seen to use a volume of the list, and have ended. They may only be its
+helpers, so the unmarked users that have appeared since the start must have ended too.
+
+All are noted in `RUN/services/`, for the next daemon.
 """
 
 from __future__ import annotations
@@ -16,14 +19,24 @@ import stat
 import threading
 from dataclasses import asdict
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from nbdserver.linux.calls import boot_time_s
 from repl.attach.host.processes import ProcessId
 from repl.node.supervisor.services.leftovers import processes_folder
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.survivors import Presence
 
 VARIABLE: Final = "REPL_SERVICE_ID"
+
+
+class _Use(NamedTuple):
+    """A process that has a volume open."""
+
+    process: ProcessId
+    #: The number of the volume's filesystem or device.
+    device: int
+    is_marked: bool
 
 
 class Offspring:
@@ -36,66 +49,82 @@ class Offspring:
         self.id = hashlib.sha256(identity.encode()).hexdigest()[:16]
         file_name = hashlib.sha256(name.encode()).hexdigest()[:16]
         self._path = processes_folder(site.run, site.volume) / file_name
+        #: When the last `start` began. No earlier process can be the service's.
+        self._start_ticks = 0
 
-    def look(self) -> Presence:
-        """Return whether the processes still run, and note those that use the volume."""
-        noted, marked = self._load(), self._marked()
-        alive = {each: number for each, number in noted.items() if each.alive}
-        if marked and (users := self._users(marked)):
-            self._save(alive | users)
-        if marked or alive:
+    def expect(self) -> None:
+        """Take it that a `start` begins now. This does not block."""
+        self._start_ticks = int(boot_time_s() * os.sysconf("SC_CLK_TCK"))
+
+    def look(self, *, with_unmarked: bool = True) -> Presence:
+        """Return whether the processes still run, and note those that use a volume."""
+        noted, processes = self._load(), _processes()
+        marked = set(filter(self._is_marked, processes))
+        alive = {each for each in noted if each.process.alive}
+        if marked:
+            young = {each for each in processes if each.started_ticks >= self._start_ticks}
+            if uses := self._uses_by(marked, young - marked if with_unmarked else set()):
+                self._save(alive | uses)
+        if marked or any(each.is_marked for each in alive):
             return Presence.ALIVE
-        return Presence.GONE if noted else Presence.UNKNOWN
+        has_ended = not alive and any(each.is_marked for each in noted)
+        return Presence.GONE if has_ended else Presence.UNKNOWN
 
     def renew(self, *, must_search: bool) -> None:
         """Take it that the service runs, and bring the note up to date."""
         noted = self._load()
-        alive = {each: number for each, number in noted.items() if each.alive}
-        if alive != noted:  # it runs without them, so their end proves nothing
-            self._save(alive)
-        if alive != noted or must_search:
+        ended = {each for each in noted if not each.process.alive}
+        if ended:  # it runs without them, so their end proves nothing
+            self._save(noted - ended)
+        if ended or must_search:
+            # The workers of a server come and go, and a busy node has many young processes.
+            with_unmarked = must_search or not all(each.is_marked for each in ended)
             with contextlib.suppress(OSError):  # the device may go meanwhile
-                self.look()
+                self.look(with_unmarked=with_unmarked)
 
     def keeps_volume_open(self) -> bool:
-        """Return whether a noted process still uses the volume, even if that was force-detached."""
-        return any(each.alive and _uses(each, number) for each, number in self._load().items())
+        """Return whether a noted process still uses a volume, even if that was force-detached."""
+        own = (each for each in self._load() if each.is_marked and each.process.alive)
+        return any(_used_among(each.process, {each.device}) for each in own)
 
     def forget(self) -> None:
         with contextlib.suppress(OSError):
             self._path.unlink()
 
-    def _marked(self) -> set[ProcessId]:
-        mark, found = f"{VARIABLE}={self.id}".encode(), set()
-        for pid in filter(str.isdigit, os.listdir("/proc")):
-            with contextlib.suppress(OSError):
-                if mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
-                    found.add(ProcessId.of(int(pid)))
-        return {each for each in found if each.alive}
-
-    def _users(self, processes: set[ProcessId]) -> dict[ProcessId, int]:
-        """Return those that use the volume, each with the number of the filesystem or device."""
-        site = self._site
-        if not (device := site.device()):
-            return {}
-        if not site.directory:
-            number = os.stat(device).st_rdev
-        elif os.path.ismount(os.path.realpath(site.directory)):
-            number = os.stat(site.directory).st_dev
-        else:
-            return {}
-        return {each: number for each in processes if _uses(each, number)}
-
-    def _load(self) -> dict[ProcessId, int]:
+    def _is_marked(self, process: ProcessId) -> bool:
         try:
-            noted = json.loads(self._path.read_bytes())
-            return {ProcessId.from_json(each): int(each["device"]) for each in noted}
-        except (OSError, ValueError, KeyError, TypeError):
-            return {}
+            environment = Path(f"/proc/{process.pid}/environ").read_bytes()
+        except OSError:
+            return False
+        return f"{VARIABLE}={self.id}".encode() in environment.split(b"\0")
 
-    def _save(self, users: dict[ProcessId, int]) -> None:
+    def _uses_by(self, marked: set[ProcessId], unmarked: set[ProcessId]) -> set[_Use]:
+        site = self._site
+        others = (site.of_other(*each) for each in site.other_mounts.items())
+        devices = set(filter(None, map(_device_of, (site, *others))))
+        if not devices:
+            return set()
+        return {
+            _Use(process, device, process in marked)
+            for process in marked | unmarked
+            for device in _used_among(process, devices)
+        }
+
+    def _load(self) -> set[_Use]:
+        try:
+            return {
+                _Use(ProcessId.from_json(each), int(each["device"]), bool(each["is_marked"]))
+                for each in json.loads(self._path.read_bytes())
+            }
+        except (OSError, ValueError, KeyError, TypeError):
+            return set()
+
+    def _save(self, uses: set[_Use]) -> None:
         """Replace the note. If that fails, there is none, which proves nothing."""
-        noted = [asdict(each) | {"device": number} for each, number in users.items()]
+        noted = [
+            asdict(each.process) | {"device": each.device, "is_marked": each.is_marked}
+            for each in uses
+        ]
         new = self._path.with_name(f".{self.id}.{threading.get_ident()}")
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -105,19 +134,36 @@ class Offspring:
             self.forget()
 
 
-def _uses(process: ProcessId, number: int) -> bool:
-    """Return whether it has that device open, or a file on it. A detached mount has no path."""
+def _processes() -> set[ProcessId]:
+    found = (ProcessId.of(int(pid)) for pid in os.listdir("/proc") if pid.isdigit())
+    return {each for each in found if each.started_ticks >= 0}
+
+
+def _device_of(site: Site) -> int:
+    """Return the number of the volume's filesystem or device, or 0 if it has none now."""
+    if not (device := site.device()):
+        return 0
+    if not site.directory:
+        return os.stat(device).st_rdev
+    is_mounted = os.path.ismount(os.path.realpath(site.directory))
+    return os.stat(site.directory).st_dev if is_mounted else 0
+
+
+def _used_among(process: ProcessId, devices: set[int]) -> set[int]:
+    """Return the devices that it has open, or a file on. A detached mount has no path."""
     folder = Path(f"/proc/{process.pid}")
     links = [folder / "cwd", folder / "exe"]
     with contextlib.suppress(OSError):
         links += (folder / "fd").iterdir()
+    used = set()
     for link in links:
         try:
             found = link.stat()
         except OSError as error:
             if error.errno == errno.EIO:  # an XFS that is shut down
-                return True
+                return devices
             continue
-        if number == (found.st_rdev if stat.S_ISBLK(found.st_mode) else found.st_dev):
-            return True
-    return False
+        used.add(found.st_rdev if stat.S_ISBLK(found.st_mode) else found.st_dev)
+        if used >= devices:
+            break
+    return used & devices

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import shlex
 import time
-from dataclasses import replace
 from typing import Any, Final
 
 from repl.api.jobs import AttachVolume, DetachVolume, MountVolume
@@ -29,9 +28,7 @@ class OtherMountService(MountService):
     """The mount of a volume that the leader's services need. It implements `MountSteps`."""
 
     def __init__(self, settings: ServiceSettings, leader: Site, group: Group) -> None:
-        directory = settings.words[0]
-        self.site = replace(leader, volume=settings.volume, directory=directory)
-        self.site.leader = leader.volume
+        self.site = leader.of_other(settings.volume, settings.words[0])
         super().__init__(settings, self.site)
         self._group = group
         #: Since when every check has found the device frozen.
