@@ -21,6 +21,7 @@ def test_each_volume_of_a_name_gets_one_snapshot_in_a_period(
         subject.settings.configure_mock(
             name=name, entry_id=pending.pop(0), snapshots=(("daily", 1),), is_creating=False
         )
+        subject.settings.listed_s = 0
         subject.worker.last_volume.return_value = {"role": "primary", "serving": True}
         subject.worker.run = mock.AsyncMock(return_value={"snapshots": []})
         return subject
