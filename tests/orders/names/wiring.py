@@ -110,10 +110,9 @@ def _nbd(world):
         writer.restore.ends_s = math.inf
         writer.written_bytes = 0
 
-    def send(writer, offset, length, data):
+    def send_request(writer, offset, length, data):
         kept = {each for each in writer.restore.writes if not 0 <= each.number - offset < length}
         writer.restore.writes = kept | writes_in(data or b"", offset)
-        writer.written_bytes += length
 
     def close_writer(writer):
         if writer.replica.restoring is writer.restore:
@@ -123,7 +122,7 @@ def _nbd(world):
     yield ExportImage, "read", lambda image, offset, length: image_of(image.writes, offset, length)
     yield extents, "_extents", ranges
     yield Writer, "__init__", open_writer
-    yield Writer, "send", send
+    yield Writer, "_request", send_request
     yield Writer, "drain", lambda _writer: programs.sleep(0.05)
     yield Writer, "close", close_writer
 
