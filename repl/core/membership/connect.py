@@ -194,9 +194,7 @@ class Session:
         peer, volume = self.peer, self._volume
         peer.establish(is_exact=peer.keeps_log and self._is_log_complete)
         events.in_sync(peer)
-        if volume.is_primary and all(each.is_established for each in volume.others()):
-            # The peer that has shown a newer generation may have given it up as the third node.
-            volume.contact.superseded = False
+        identity.on_in_sync(volume)
         self.source = None
         peer.source = None
         self._introduction.trust = Trust.PROVEN

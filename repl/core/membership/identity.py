@@ -141,6 +141,15 @@ def mark_superseded(volume: VolumeState) -> None:
     void_grant(volume)
 
 
+def on_in_sync(volume: VolumeState) -> None:
+    """Drop the mark of a superseded primary once all other replicas are in sync with it.
+
+    The peer that has shown a newer generation may have given it up as the third node.
+    """
+    if volume.is_primary and all(each.is_established for each in volume.others()):
+        volume.contact.superseded = False
+
+
 def suggests_restore(decision: Decision) -> bool:
     """Whether the decision suggests that one node's disks were restored to an earlier state."""
     return decision.rule == "no-common-contact"
