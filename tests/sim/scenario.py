@@ -429,7 +429,9 @@ class Scenario:
         client = self.clients[0]
         self._wait("the export to be served", lambda: primary.serving, CONVERGENCE_S)
         client.attach_to(primary)
-        last_bytes = 4096 if self.plan.digests else 512  # a part of a lost block takes no write
+        # A part of a lost block takes no write, and nor does a neighbour that shares its bit.
+        bit_bytes = 1 << primary.core.coverage.uncovered.block_shift
+        last_bytes = max(4096, bit_bytes) if self.plan.digests else 512
         last = Op(world.next_version(), OpKind.WRITE, 0, last_bytes, False)
         client.submit(last)
         self._wait("a last write", self._idle, CONVERGENCE_S)
