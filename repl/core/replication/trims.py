@@ -83,8 +83,8 @@ class Trims:
             position = offset + length
         # A hole may be damage. Its trim then changes the peer, and neither node's digest may
         # survive a crash. A snapshot's save must find that damage too.
-        if doubted := volume.coverage.not_known_as_zeroes(write.offset, write.length):
-            parts = joined(parts + doubted)
+        if maybe_damaged := volume.coverage.not_known_as_zeroes(write.offset, write.length):
+            parts = joined(parts + maybe_damaged)
         for start, stop, _ in overlapping(volume.listed, write.offset, end):
             # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
             start = max(start, write.offset)

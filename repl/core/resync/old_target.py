@@ -14,7 +14,7 @@ from repl.core.wire import DIGEST_BYTES
 ZEROES_DIGEST = bytes.fromhex("5f6df6002bc71ca2d81a7492de37025d")
 
 
-def doubted(target: Peer, offset: int, digests: bytes) -> int:
+def copied_anyway(target: Peer, offset: int, digests: bytes) -> int:
     """Return the mask of the compared blocks at `offset` that must be copied even if equal.
 
     A crash hides which blocks clients have written, and a copy of all could fill the disk of the

@@ -467,8 +467,8 @@ class Source:
             seq = self._peer.send_numbered(Type.DIGEST, chunk.offset, chunk.length, 0, digests)
             self._sent(seq, chunk.length, len(digests))
             is_full = self.action is Action.FULL_SOURCE  # its target has dropped all digests
-            doubted = 0 if is_full else old_target.doubted(self._peer, chunk.offset, digests)
-            self._asked[seq] = (chunk.offset, chunk.length, doubted)
+            to_copy = 0 if is_full else old_target.copied_anyway(self._peer, chunk.offset, digests)
+            self._asked[seq] = (chunk.offset, chunk.length, to_copy)
         else:
             seq = self._peer.send_numbered(Type.RESYNC_WRITE, chunk.offset, chunk.length, 0, number)
             self._sent(seq, chunk.length, chunk.length)
@@ -753,7 +753,7 @@ class Source:
         asked = self._asked.pop(seq, None)
         if asked is None:
             raise PeerError("DIFFERENT: it answers no digest")
-        offset, length, doubted = asked
+        offset, length, to_copy = asked
         shift = self._copy.block_shift
         blocks = (length + (1 << shift) - 1) >> shift
         if len(bits) != (blocks + 7) >> 3:
@@ -771,7 +771,7 @@ class Source:
             if differs:
                 # The last backup may have the target's bytes.
                 self._peer.volume.gate.mark_only(start, size)
-        for is_copied, start, size in spans(unequal | doubted):
+        for is_copied, start, size in spans(unequal | to_copy):
             if is_copied:
                 self._copy.mark(start, size)
             else:
