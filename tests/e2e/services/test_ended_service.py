@@ -115,6 +115,17 @@ def test_server_that_lives_on_can_write_neither_to_the_volume_nor_beside_it(
         (mount_point(alpha) / "stray").touch()
 
 
+def test_mount_point_is_not_left_immutable_by_a_server_that_has_ended_late(pair):
+    alpha = pair.alpha
+    (alpha.folder / "lenient").touch()
+    format_and_start(alpha)
+    cut_off(alpha)
+    alpha.ctl_ok("demote", "r0")
+    end_servers(alpha)
+    alpha.stop()
+    (mount_point(alpha) / "stray").touch()
+
+
 def test_end_of_a_helper_is_not_taken_for_that_of_a_server_without_the_variable(pair):
     alpha = pair.alpha
     (alpha.folder / "unmarked").touch()

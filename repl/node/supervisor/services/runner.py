@@ -217,6 +217,8 @@ class Runner:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._survivors.lingering:
+            await self._close_outlived()
         for service in self.services:
             if service not in self._started and service not in self._outlived:
                 await _close(service)
@@ -273,7 +275,7 @@ class Runner:
 
     @property
     def _attached(self) -> list[Service]:
-        return [each for each in self.services if each.settings.kind in ("mount", "device")]
+        return _attached_among(self.services)
 
     async def _without_data(self, services: Sequence[Service]) -> list[Service]:
         """Return the programs among them that follow a mount or a device which is gone."""
@@ -281,6 +283,16 @@ class Runner:
             return []
         missing = [e for e in self._attached if e not in self._started or await e.why_lost()]
         return without_data(services, self.services, missing)
+
+    async def _has_lost_data(self, service: Service) -> bool:
+        """Return whether a program has lost a mount or a device on which it was started."""
+        if not is_program(service):
+            return False
+        if self._is_cut_off:
+            return bool(without_data([service], self.services, self._attached))
+        if service not in self.services and (former := _attached_among(self._started)):
+            return any([await each.why_lost() for each in former])
+        return bool(await self._without_data([service]))
 
     @property
     def is_down(self) -> bool:
@@ -680,7 +692,7 @@ class Runner:
 
     async def _stop_all(self) -> None:
         first_error, has_given_up = None, self._has_given_up
-        has_survivor = False
+        has_survivor = has_failed_stop = False
         self._next_stop.cancel()
         running = (each for each, state in self._started.items() if state is State.RUNNING)
         self._note_started([each.settings for each in running])
@@ -701,7 +713,7 @@ class Runner:
             try:
                 await self._stop(service)
             except ReplError as error:
-                has_survivor = True
+                has_survivor = has_failed_stop = True
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
                 if not (has_failed and (has_given_up or service not in self.services)):
@@ -724,7 +736,17 @@ class Runner:
             self._next_stop.reset()
         else:
             self._next_stop.start()
-        while self._outlived and not (has_survivor or self._started or self._survivors.abandoned):
+        if not has_failed_stop:
+            await self._close_outlived()
+
+    async def _close_outlived(self) -> None:
+        """Close the services that were outlived, unless a program may still run."""
+        if self._started:
+            return
+        for service in list(self._survivors.lingering):
+            self._survivors.note_stop(service, is_left=await service.is_left())
+            self._save_leftovers()
+        while self._outlived and not self._survivors.abandoned:
             await _close(self._outlived.pop())
 
     async def _stop(self, service: Service) -> None:
@@ -738,8 +760,8 @@ class Runner:
             if await _presence(service) is not Presence.GONE:
                 raise
         # Or it succeeds, because it takes the missing pid file for the end of the server.
-        is_left = await service.keeps_volume_open()
-        self._survivors.abandon(service, Presence.ALIVE if is_left else Presence.GONE)
+        service.has_lost_data = await self._has_lost_data(service)
+        self._survivors.note_stop(service, is_left=await service.is_left())
 
     async def _cut_off(self) -> None:
         """Remove the addresses, then fail the device's requests so that no stop hangs on them.
@@ -846,6 +868,10 @@ class Runner:
             self._must_restart, self._kept = True, earlier
             self._report(service, error)
         self._enter(service, State.FAILED)
+
+
+def _attached_among(services: Iterable[Service]) -> list[Service]:
+    return [each for each in services if each.settings.kind in ("mount", "device")]
 
 
 def _other_mounts(services: Iterable[Service]) -> list[OtherMountService]:

@@ -51,6 +51,8 @@ class Survivors(Generic[E]):
     def __init__(self) -> None:
         #: Programs that count as stopped, and so pin no volume, but may still run.
         self.abandoned: dict[E, Presence] = {}
+        #: Those of them whose stop has succeeded, so that only a process keeps them there.
+        self.lingering: set[E] = set()
         #: Those that may have started, and have not ended since.
         self._ran: set[E] = set()
         #: The survivors of which the last start has told the operator.
@@ -69,12 +71,20 @@ class Survivors(Generic[E]):
     def note_end(self, entry: E) -> None:
         self._ran.discard(entry)
         self.abandoned.pop(entry, None)
+        self.lingering.discard(entry)
+
+    def note_stop(self, entry: E, *, is_left: bool) -> None:
+        """Take it that the entry's stop has succeeded, although it may have left a process."""
+        self.abandon(entry, Presence.ALIVE if is_left else Presence.GONE)
+        if entry in self.abandoned:
+            self.lingering.add(entry)
 
     def abandon(self, entry: E, presence: Presence) -> None:
         """Take it that the entry counts as stopped, although its stop may not have worked.
 
         A broken program fails both calls for ever. So one that never started needs a sign of life.
         """
+        self.lingering.discard(entry)
         may_live = presence is Presence.UNKNOWN and entry in self._ran
         if is_program(entry) and (may_live or presence is Presence.ALIVE):
             self.abandoned[entry] = presence

@@ -21,6 +21,7 @@ LISTS = [[MOUNT, *PROGRAMS], [MOUNT, *PROGRAMS], [{"service": MOUNT, "options": 
 #: Only a program whose processes can be seen is guarded once it has left the list.
 SHORT_LISTS = [[MOUNT, "unit:a"], [MOUNT, "unit:b"]]
 TROUBLES = ["start fails", "start is slow", "stop fails", "stop needs data", "stop lies", "hangs"]
+TROUBLES += ["stop needs pid file"]
 STEPS = ["trouble"] * 3 + ["repeat", "look", "serve", "leave", "hand_over", "hold", "retry"]
 STEPS += ["lose_mount", "exit", "crash", "change"]
 SEEDS = 1000
@@ -73,7 +74,9 @@ class Program(Service):
         world = self.world
         if self.has("stop fails") or (self.has("stop needs data") and not world.is_mounted):
             raise self.failure("stop", "it is stuck")
-        if not (self.has("stop lies") and world.is_seen):
+        lacks_pid_file = self.has("stop needs pid file") and not world.is_mounted
+        lies = lacks_pid_file if self.has("stop needs pid file") else self.has("stop lies")
+        if not (lies and world.is_seen):
             world.end(self.name)
 
     async def why_lost(self):
@@ -84,7 +87,9 @@ class Program(Service):
             return Presence.UNKNOWN
         return Presence.ALIVE if self.name in self.world.alive else Presence.GONE
 
-    async def keeps_volume_open(self):
+    async def is_left(self):
+        if self.has("stop needs pid file") and not self.has_lost_data:
+            return False  # it has no file open
         return await self.presence() is Presence.ALIVE
 
 
@@ -246,6 +251,14 @@ def test_no_mount_appears_under_a_program_that_has_outlived_one(tmp_path):
 
 def test_the_model_finds_a_forgotten_program(tmp_path, monkeypatch):
     monkeypatch.setattr(Survivors, "abandon", lambda self, entry, _: self.note_end(entry))
+    assert first_overwrite(tmp_path)
+
+
+def test_the_model_finds_trust_in_a_stop_without_data(tmp_path, monkeypatch):
+    async def never(_runner, _service):
+        return False
+
+    monkeypatch.setattr(Runner, "_has_lost_data", never)
     assert first_overwrite(tmp_path)
 
 

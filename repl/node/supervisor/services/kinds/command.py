@@ -19,10 +19,15 @@ from repl.node.supervisor.services.kinds.offspring import VARIABLE, Offspring
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.survivors import Presence
-from repl.system.background import in_thread
+from repl.system.background import in_thread, spawn
 
-#: How often its processes are searched for after a start. A server may open its files late.
-SEARCHES: Final = 5
+#: Its processes are searched for at each of the first looks after a start.
+FIRST_SEARCHES: Final = 5
+#: Then only at one in this many looks. A server may open its files late.
+LOOKS_PER_SEARCH: Final = 15
+START_SEARCH_PAUSE_S: Final = 1.0
+#: How long a stop or a force-detach waits for a search. A hung filesystem can block that.
+SEARCH_TIMEOUT_S: Final = 0.5
 
 
 class CommandService(Service):
@@ -31,7 +36,7 @@ class CommandService(Service):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         super().__init__(settings, site)
         self._offspring = Offspring(site, settings.name)
-        self._searches_left = 0
+        self._looks = 0
         self._renewal: asyncio.Future[None] | None = None
 
     async def check(self) -> None:
@@ -61,21 +66,48 @@ class CommandService(Service):
 
     async def start(self) -> None:
         self._offspring.expect()
-        await self._call("start", {VARIABLE: self._offspring.id})
-        self._searches_left = SEARCHES
-        self._note_offspring()
+        self._looks = 0
+        search = spawn(asyncio.get_running_loop(), self._keep_searching(), f"watch {self.name}")
+        try:
+            await self._call("start", {VARIABLE: self._offspring.id})
+        finally:  # one that fails may leave a server too
+            search.cancel()
+            self._renew(must_search=True)
+
+    async def _keep_searching(self) -> None:
+        """Note the processes of a slow start, which may lose its mount before it ends."""
+        while True:
+            await asyncio.sleep(START_SEARCH_PAUSE_S)
+            self._renew(must_search=True)
 
     async def stop(self) -> None:
         await self._call("stop", {})
 
-    async def keeps_volume_open(self) -> bool:
-        is_open = True
+    async def cut_off(self) -> None:
+        # An unmarked server can be found only while the mount exists.
+        with contextlib.suppress(OSError):  # the timeout too
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                await in_thread(self._offspring.look, f"find the processes of {self.name}")
+
+    async def is_left(self) -> bool:
+        if self._renewal is not None:
+            await asyncio.wait([self._renewal], timeout=SEARCH_TIMEOUT_S)
         with contextlib.suppress(OSError):  # the timeout too
             async with asyncio.timeout(BUSY_S):  # it may be exiting
-                while is_open := await in_thread(self._offspring.keeps_volume_open, "find users"):
+                while await in_thread(self._finds_own_process, "find users"):
                     await asyncio.sleep(RETRY_PAUSE_S)
-                self._offspring.forget()
-        return is_open
+                # An unmarked one is not waited for. It may be of a service that stops later.
+                any_user = partial(self._offspring.keeps_volume_open, with_unmarked=True)
+                if not await in_thread(any_user, "find users"):
+                    self._offspring.forget()
+                    return False
+        return True
+
+    def _finds_own_process(self) -> bool:
+        if self.has_lost_data:
+            return self._offspring.has_any()
+        # A stop that had its data may spare a helper on purpose.
+        return self._offspring.keeps_volume_open(with_unmarked=False)
 
     async def presence(self) -> Presence:
         # A `monitor` that fails proves nothing: the server may hang, or have lost its pid file.
@@ -84,15 +116,19 @@ class CommandService(Service):
         return await in_thread(self._offspring.look, f"find the processes of {self.name}")
 
     async def why_lost(self) -> str:
-        if not (why := await self._why_monitor_fails()):
-            self._note_offspring()
-        return why
+        if why := await self._why_monitor_fails():
+            return why
+        self._looks += 1
+        if self._looks == FIRST_SEARCHES:
+            self._offspring.expect_no_more()
+        is_due = self._looks <= FIRST_SEARCHES or self._looks % LOOKS_PER_SEARCH == 0
+        self._renew(must_search=is_due)
+        return ""
 
-    def _note_offspring(self) -> None:
+    def _renew(self, *, must_search: bool) -> None:
         """Note the running service's processes in the background, unless that is under way."""
         if self._renewal is None or self._renewal.done():
-            renew = partial(self._offspring.renew, must_search=self._searches_left > 0)
-            self._searches_left -= 1
+            renew = partial(self._offspring.renew, must_search=must_search)
             with contextlib.suppress(OSError):
                 self._renewal = in_thread(renew, f"note the processes of {self.name}")
 

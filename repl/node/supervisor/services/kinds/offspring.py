@@ -3,7 +3,7 @@
 They inherit a variable, which marks them. But a server can run without it, as in a container, or
 can overwrite its environment. So to find none proves nothing. A program counts as gone only if
 marked processes were seen to use a volume of the list, and have ended. They may only be its
-helpers, so the unmarked users that have appeared since the start must have ended too.
+helpers, so an unmarked user that has appeared during the start is taken for its server.
 
 All are noted in `RUN/services/`, for the next daemon.
 """
@@ -14,6 +14,7 @@ import contextlib
 import errno
 import hashlib
 import json
+import math
 import os
 import stat
 import threading
@@ -26,15 +27,16 @@ from repl.attach.host.processes import ProcessId
 from repl.node.supervisor.services.leftovers import processes_folder
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.survivors import Presence
+from repl.system.files import read_attribute
 
 VARIABLE: Final = "REPL_SERVICE_ID"
 
 
 class _Use(NamedTuple):
-    """A process that has a volume open."""
+    """A process, and the volume that it has open."""
 
     process: ProcessId
-    #: The number of the volume's filesystem or device.
+    #: The number of the volume's filesystem or device, or 0 if it is not known to use one.
     device: int
     is_marked: bool
 
@@ -49,25 +51,39 @@ class Offspring:
         self.id = hashlib.sha256(identity.encode()).hexdigest()[:16]
         file_name = hashlib.sha256(name.encode()).hexdigest()[:16]
         self._path = processes_folder(site.run, site.volume) / file_name
-        #: When the last `start` began. No earlier process can be the service's.
-        self._start_ticks = 0
+        #: An unmarked process may be the service's if it was created between these times.
+        self._from_ticks = math.inf
+        self._until_ticks = math.inf
 
     def expect(self) -> None:
         """Take it that a `start` begins now. This does not block."""
-        self._start_ticks = int(boot_time_s() * os.sysconf("SC_CLK_TCK"))
+        self._from_ticks = _now_ticks()
+        self._until_ticks = math.inf
 
-    def look(self, *, with_unmarked: bool = True) -> Presence:
+    def expect_no_more(self) -> None:
+        """Take it that the `start` has created all its processes. This does not block."""
+        self._until_ticks = _now_ticks()
+
+    def look(self) -> Presence:
         """Return whether the processes still run, and note those that use a volume."""
-        noted, processes = self._load(), _processes()
+        processes = _processes()
         marked = set(filter(self._is_marked, processes))
+        from_ticks = self._from_ticks
+        if marked and from_ticks == math.inf:  # an earlier daemon has run the `start`
+            from_ticks = min(each.started_ticks for each in marked)
+        young = {e for e in processes if from_ticks <= e.started_ticks <= self._until_ticks}
+        noted = self._load()
+        uses = {
+            each
+            for each in self._uses_by(marked, young - marked)
+            if each.is_marked or not _is_worker_of_older(each, from_ticks)
+        }
         alive = {each for each in noted if each.process.alive}
-        if marked:
-            young = {each for each in processes if each.started_ticks >= self._start_ticks}
-            if uses := self._uses_by(marked, young - marked if with_unmarked else set()):
-                self._save(alive | uses)
-        if marked or any(each.is_marked for each in alive):
+        if uses:
+            self._save(alive | uses)
+        if marked or any(each.is_marked or _lasts(each) for each in alive | uses):
             return Presence.ALIVE
-        has_ended = not alive and any(each.is_marked for each in noted)
+        has_ended = not alive and any(each.is_marked and each.device for each in noted)
         return Presence.GONE if has_ended else Presence.UNKNOWN
 
     def renew(self, *, must_search: bool) -> None:
@@ -76,16 +92,25 @@ class Offspring:
         ended = {each for each in noted if not each.process.alive}
         if ended:  # it runs without them, so their end proves nothing
             self._save(noted - ended)
+        unmarked = {each for each in noted if not each.is_marked}
+        if unmarked and unmarked <= ended:  # the server may have been restarted by its own means
+            self._until_ticks = max(self._until_ticks, _now_ticks())
         if ended or must_search:
-            # The workers of a server come and go, and a busy node has many young processes.
-            with_unmarked = must_search or not all(each.is_marked for each in ended)
             with contextlib.suppress(OSError):  # the device may go meanwhile
-                self.look(with_unmarked=with_unmarked)
+                self.look()
 
-    def keeps_volume_open(self) -> bool:
+    def keeps_volume_open(self, *, with_unmarked: bool) -> bool:
         """Return whether a noted process still uses a volume, even if that was force-detached."""
-        own = (each for each in self._load() if each.is_marked and each.process.alive)
-        return any(_used_among(each.process, {each.device}) for each in own)
+        return any(_lasts(each) for each in self._load() if each.is_marked or with_unmarked)
+
+    def has_any(self) -> bool:
+        """Return whether a marked process exists, or another that was noted still uses a volume."""
+        noted = self._load()
+        # Note them, because the mark is another after a rename of the volume.
+        marked = {_Use(each, 0, is_marked=True) for each in filter(self._is_marked, _processes())}
+        if marked - noted:
+            self._save(noted | marked)
+        return any(e.process.alive if e.is_marked else _lasts(e) for e in noted | marked)
 
     def forget(self) -> None:
         with contextlib.suppress(OSError):
@@ -132,6 +157,25 @@ class Offspring:
             new.rename(self._path)
         except OSError:
             self.forget()
+
+
+def _now_ticks() -> int:
+    return int(boot_time_s() * os.sysconf("SC_CLK_TCK"))
+
+
+def _lasts(use: _Use) -> bool:
+    return use.process.alive and bool(_used_among(use.process, {use.device}))
+
+
+def _is_worker_of_older(use: _Use, ticks: float) -> bool:
+    """Return whether its parent uses the volume too, and is older than that time."""
+    fields = read_attribute(f"/proc/{use.process.pid}/stat").rpartition(")")[2].split()
+    if not fields:
+        return False
+    parent = ProcessId.of(int(fields[1]))
+    # Init adopts every daemon, and may hold a file for a unit.
+    is_older = parent.pid != 1 and parent.started_ticks < ticks
+    return is_older and _lasts(use._replace(process=parent))
 
 
 def _processes() -> set[ProcessId]:

@@ -35,6 +35,8 @@ class Service(ABC):
         self.must_force = False
         #: A later service has failed to stop before the next `stop`, and may keep running.
         self.is_outlived = False
+        #: A mount or a device before it was gone during the last `stop`.
+        self.has_lost_data = False
         #: The next `start` finds the service started, perhaps with later ones on top of it.
         self.is_resumed = False
         #: An operator has asked for the next `start`, so it may take time for maintenance.
@@ -105,8 +107,8 @@ class Service(ABC):
         """Return what is known of its processes, after a stop that has failed."""
         return Presence.UNKNOWN
 
-    async def keeps_volume_open(self) -> bool:
-        """Return whether a process of it is known to have the volume open, after its stop."""
+    async def is_left(self) -> bool:
+        """Return whether a process of it could still write to a volume, after its stop."""
         return False
 
     async def has_client(self, pid: int) -> bool:
