@@ -24,8 +24,9 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.remote.peer_calls import shortened
 from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import Service
-from repl.node.supervisor.services.runner import BLAMELESS_CODES, Duty, Runner, State, StopReason
+from repl.node.supervisor.services.runner import BLAMELESS_CODES, Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty, State, StopReason
 
 #: The state of a node whose volume has no `start` list.
 NONE: Final = "none"

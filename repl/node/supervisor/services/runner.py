@@ -14,43 +14,42 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from repl.cluster.catalogue.model.groups import KEPT
 from repl.cluster.catalogue.requests.group_start import Hindrance
 from repl.config.services import (
     ServiceSettings,
-    drops_entry,
-    may_have_moved_on,
-    may_return,
     other_mounts,
 )
 from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.calls import CHECK_TIMEOUT_S, close_quietly, limited, presence_of
+from repl.node.supervisor.services.entries import (
+    attached_among,
+    make_service,
+    mount_point_of,
+    other_mounts_among,
+)
 from repl.node.supervisor.services.group import WAITING, Group
-from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.attached import AttachedService
-from repl.node.supervisor.services.kinds.command import CommandService
-from repl.node.supervisor.services.kinds.device import DeviceService
-from repl.node.supervisor.services.kinds.mount import MountService, is_mounted
+from repl.node.supervisor.services.kinds.mount import is_mounted
 from repl.node.supervisor.services.kinds.needs import Prelude
-from repl.node.supervisor.services.kinds.other_mount import OtherMountService
 from repl.node.supervisor.services.kinds.service import Service
-from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty, State, StopReason
 from repl.node.supervisor.services.survivors import Presence, Survivors, is_program, without_data
+from repl.node.supervisor.services.trial import Trial
 from repl.system.background import spawn
 
 WATCH_PAUSE_S: Final = 2.0
 #: The same while the runner waits for an operator to create the filesystem.
 UNFORMATTED_PAUSE_S: Final = 0.2
-CHECK_TIMEOUT_S: Final = 10.0
 #: How long the device of a lost volume stays frozen while the addresses are removed.
 CUT_OFF_TIMEOUT_S: Final = 2.0
 #: The pause after a start that failed because the volume was not served for a moment.
@@ -64,55 +63,6 @@ REPEAT_PAUSES_S: Final = (5.0, 60.0)
 FORGET_PAUSES_S: Final = (120.0, 1920.0)
 #: The errors that the peer would meet too, so that they make no node unfit.
 BLAMELESS_CODES: Final = ("UNFORMATTED", WAITING)
-
-_KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
-    "mount": MountService,
-    "device": DeviceService,
-    "unit": UnitService,
-    "ip": AddressService,
-    "command": CommandService,
-}
-
-
-class Duty(enum.Enum):
-    """What the volume's state demands of its services."""
-
-    RUN = enum.auto()
-    #: The worker is silent, or may resume as primary. The services stay as they are.
-    WAIT = enum.auto()
-    #: This node does not serve the volume, so its device answers no request.
-    LEAVE = enum.auto()
-    #: This node may have been replaced. It lets go as for `LEAVE`, but the role may return.
-    YIELD = enum.auto()
-
-    @property
-    def lets_go(self) -> bool:
-        return self in (Duty.LEAVE, Duty.YIELD)
-
-
-class StopReason(enum.Enum):
-    """A reason to keep the services stopped on a primary."""
-
-    OPERATOR = enum.auto()
-    DEMOTION = enum.auto()
-    CLOSING = enum.auto()
-
-
-class State(enum.Enum):
-    """The state of one service, or of all. Status shows the value."""
-
-    STOPPED = "stopped"
-    STARTING = "starting"
-    RUNNING = "running"
-    STOPPING = "stopping"
-    FAILED = "failed"
-    UNFORMATTED = "unformatted"
-    #: Of one service: a crashed daemon has left it.
-    UNKNOWN = "unknown"
-    #: Of all: an operator has stopped them on the primary.
-    HELD = "held"
-    #: Of all: another volume that they mount has no primary, or an operator must accept a fork.
-    WAITING = "waiting"
 
 
 class Runner:
@@ -142,13 +92,7 @@ class Runner:
         self.error_time_s = 0.0
         #: Why a start would fail, or running services are of no use, as found by the last check.
         self.obstacles: list[ReplError] = []
-        #: Until a changed list has run: the one that returns if it fails, unless `_is_final`.
-        self.former: Sequence[ServiceSettings] | None = None
-        #: True once the list on trial has run for a while, or the error that has ended it.
-        self.trial_outcome: ReplError | bool = False
-        self._ordered = list(settings)
-        #: A program may have written where the `former` list would not find it.
-        self._has_moved_on = False
+        self.trial = Trial(settings, self.has_list)
         self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
@@ -186,14 +130,12 @@ class Runner:
         self._tasks: list[asyncio.Task[None]] = []
 
     def _make(self, settings: ServiceSettings) -> Service:
-        if settings.volume:
-            return OtherMountService(settings, self._site, self._group)
-        return _KINDS[settings.kind](settings, self._site)
+        return make_service(settings, self._site, self._group)
 
     def open(self) -> None:
         """Take over what a crashed daemon has left, and start to follow the duty."""
         configured = [service.settings for service in self.services]
-        self._note_unwatched()  # before the restart, or on another node
+        self.trial.note_unwatched()  # before the restart, or on another node
         left = self._leftovers.load()
         left = configured if left is None else left
         self._must_restart = left != configured[: len(left)]
@@ -221,7 +163,7 @@ class Runner:
             await self._close_outlived()
         for service in self.services:
             if service not in self._started and service not in self._outlived:
-                await _close(service)
+                await close_quietly(service)
 
     # State.
 
@@ -275,7 +217,7 @@ class Runner:
 
     @property
     def _attached(self) -> list[Service]:
-        return _attached_among(self.services)
+        return attached_among(self.services)
 
     async def _without_data(self, services: Sequence[Service]) -> list[Service]:
         """Return the programs among them that follow a mount or a device which is gone."""
@@ -290,7 +232,7 @@ class Runner:
             return False
         if self._is_cut_off:
             return bool(without_data([service], self.services, self._attached))
-        if service not in self.services and (former := _attached_among(self._started)):
+        if service not in self.services and (former := attached_among(self._started)):
             return any([await each.why_lost() for each in former])
         return bool(await self._without_data([service]))
 
@@ -316,27 +258,6 @@ class Runner:
     @property
     def _is_waiting(self) -> bool:
         return self.error is not None and self.error.code == WAITING
-
-    @property
-    def _is_final(self) -> bool:
-        """Whether the list has not run yet, and stays even if it fails. See `groups.is_final`."""
-        if self.former is None:
-            return False
-        return self._has_moved_on or not may_return(self.former, self._ordered)
-
-    def _note_started(self, started: Sequence[ServiceSettings]) -> None:
-        """Take it that these services may have run since the `former` list did."""
-        if self.former is not None and self.has_list(self._ordered):
-            self._has_moved_on |= may_have_moved_on(self.former, self._ordered, started)
-            # Such a list stays final for the changes that follow it.
-            self._has_moved_on |= not may_return(self.former, self._ordered)
-
-    def _note_unwatched(self) -> None:
-        """Take it that this list, and any list in between, may have run since `former` did."""
-        self._note_started(self._ordered)
-        # A list in between may have had a successor for the entry that this one lacks.
-        if self.former is not None and drops_entry(self.former, self._ordered):
-            self._has_moved_on = True
 
     @property
     def stop_timeout_s(self) -> float:
@@ -379,7 +300,7 @@ class Runner:
         if duty.lets_go:
             self._survivors.forget_telling()
             self._forget_undoing()
-            self._note_unwatched()  # on the next primary
+            self.trial.note_unwatched()  # on the next primary
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
             self._restarts_s.clear()
@@ -396,32 +317,31 @@ class Runner:
         self, settings: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
     ) -> None:
         """Take another list, which is on trial unless `former` is None."""
-        if (list(settings), former) != (self._ordered, self.former):
+        if (list(settings), former) != (self.trial.ordered, self.trial.former):
             # A list that is set again after a loss of etcd has run before, here or elsewhere.
             is_set_again = self.has_list(settings) or self._group.knows_later_list()
             # etcd may also have lost the record that the list in effect has run.
-            is_former_known = former is None or former == self.former or self.has_list(former)
+            is_former_known = former is None or former == self.trial.former or self.has_list(former)
             is_watched = self.duty is Duty.RUN and is_former_known and not is_set_again
-            self._has_moved_on &= former == self.former
-            self._ordered, self.former, self.trial_outcome = list(settings), former, False
+            self.trial.begin(settings, former)
             self.change(settings)
             if not is_watched:
-                self._note_unwatched()
+                self.trial.note_unwatched()
 
     def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
         """Restore the former `start` list if the failure may be due to a service on trial.
 
         Return whether the list was restored.
         """
-        former, earlier = self.former, self.services[: self.services.index(service) + 1]
-        if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
+        former, earlier = self.trial.former, self.services[: self.services.index(service) + 1]
+        if former is None or self.trial.outcome or all(e.settings in former for e in earlier):
             return False
-        self._note_started([each.settings for each in earlier[:-1]])
-        if self._is_final:
+        self.trial.note_started([each.settings for each in earlier[:-1]])
+        if self.trial.is_final:
             return False
         if error.code == "UNFORMATTED" and not former:
             return False  # no other service waits for the operator's mkfs
-        self.trial_outcome = error
+        self.trial.outcome = error
         text = f"{service.name} is taken out again: {error.why}"
         self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)
         self.change(former)
@@ -429,18 +349,18 @@ class Runner:
 
     def _forget_undoing(self) -> None:
         """Return to a rejected list that the catalogue still has. The next primary may run it."""
-        if self.former is not None and not self.has_list(self._ordered):
-            self.trial_outcome = False
-            self.change(self._ordered)
+        if self.trial.former is not None and not self.has_list(self.trial.ordered):
+            self.trial.outcome = False
+            self.change(self.trial.ordered)
 
     def _with_way_back(self, error: ReplError) -> ReplError:
         """Return the error, with the command that undoes the change if that is final."""
         if error.code == "UNFORMATTED" or self.outdated_list:
             return error
-        self._note_started(self._ordered)  # by a repeated start, or after a handover
-        if not self._is_final:
+        self.trial.note_started(self.trial.ordered)  # by a repeated start, or after a handover
+        if not self.trial.is_final:
             return error
-        self.trial_outcome = ReplError(error.what, error.why, error.advice, code=KEPT)
+        self.trial.outcome = ReplError(error.what, error.why, error.advice, code=KEPT)
         why = f"{error.why}; the new `start` list stays, because the former one could miss writes"
         advice = Advice(error.advice or "correct that", self._group.way_back())
         return type(error)(error.what, why, advice, code=error.code)
@@ -538,9 +458,9 @@ class Runner:
             earlier.append(service.settings)
             try:
                 if service in self._started:
-                    await _limited(service, "start", service.check_running(), CHECK_TIMEOUT_S)
+                    await limited(service, "start", service.check_running(), CHECK_TIMEOUT_S)
                 else:
-                    await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+                    await limited(service, "start", service.check(), CHECK_TIMEOUT_S)
                     await service.check_needs(prelude, is_routine=is_routine)
             except ReplError as error:
                 obstacles.append(error)
@@ -605,7 +525,7 @@ class Runner:
             try:
                 await self._stop(service)
             except ReplError:
-                self._survivors.abandon(service, await _presence(service))
+                self._survivors.abandon(service, await presence_of(service))
             self._save_leftovers()
 
     async def _are_survivors_gone(self) -> bool:
@@ -628,7 +548,9 @@ class Runner:
         if outdated := self.outdated_list:
             self._give_up(self.services[0], self._group.refusal(outdated))
             return False
-        due = [e for e in _other_mounts(self.services) if self.state_of(e) is not State.RUNNING]
+        due = [
+            e for e in other_mounts_among(self.services) if self.state_of(e) is not State.RUNNING
+        ]
         try:
             if due:
                 await self._group.await_clearance()
@@ -647,10 +569,10 @@ class Runner:
         service.is_resumed, service.is_attended = service in self._started, self._is_attended
         service.must_force = False
         try:
-            await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+            await limited(service, "start", service.check(), CHECK_TIMEOUT_S)
             self._survivors.note_adoption(service)
             self._enter(service, State.STARTING)
-            await _limited(service, "start", service.start(), service.settings.start_timeout_s)
+            await limited(service, "start", service.start(), service.settings.start_timeout_s)
         except ReplError as error:
             if await self._was_disturbed(began_s):
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -695,10 +617,10 @@ class Runner:
         has_survivor = has_failed_stop = False
         self._next_stop.cancel()
         running = (each for each, state in self._started.items() if state is State.RUNNING)
-        self._note_started([each.settings for each in running])
+        self.trial.note_started([each.settings for each in running])
         if not self._is_cut_off:  # the force-detach thaws by itself
             await local_device.thaw(self._site)
-            for each in filter(self._must_stop, _other_mounts(self._started)):
+            for each in filter(self._must_stop, other_mounts_among(self._started)):
                 await each.prepare_stop()
         for service in reversed(list(self._started)):
             if service in self._kept and not self._must_stop(service):
@@ -722,7 +644,7 @@ class Runner:
                     if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
                         break  # the demotion is called off, and the rest keeps running
                     continue
-                self._survivors.abandon(service, await _presence(service))
+                self._survivors.abandon(service, await presence_of(service))
             else:
                 has_survivor |= service in self._survivors.abandoned
                 self._emit("SERVICE_STOPPED", f"{service.name} is stopped", service=service.name)
@@ -747,17 +669,17 @@ class Runner:
             self._survivors.note_stop(service, is_left=await service.is_left())
             self._save_leftovers()
         while self._outlived and not self._survivors.abandoned:
-            await _close(self._outlived.pop())
+            await close_quietly(self._outlived.pop())
 
     async def _stop(self, service: Service) -> None:
         """Stop one service. Raises ReplError."""
         try:
-            await _limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
+            await limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
         except ReplError:
             # A stop that needs a file on the volume would fail for ever.
             if not await self._without_data([service]):
                 raise
-            if await _presence(service) is not Presence.GONE:
+            if await presence_of(service) is not Presence.GONE:
                 raise
         # Or it succeeds, because it takes the missing pid file for the end of the server.
         service.has_lost_data = await self._has_lost_data(service)
@@ -771,7 +693,7 @@ class Runner:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CUT_OFF_TIMEOUT_S):
                 await asyncio.gather(*(service.cut_off() for service in self._started))
-        sites = [self._site, *(each.site for each in _other_mounts(self._started))]
+        sites = [self._site, *(each.site for each in other_mounts_among(self._started))]
         await asyncio.gather(*map(local_device.force_off, sites))
 
     def _enter(self, service: Service, state: State) -> None:
@@ -851,9 +773,8 @@ class Runner:
             if why and not await self._was_disturbed(began_s) and is_running():
                 self._on_loss(service, why, self.services[:index])
         is_proven = is_running() and began_s - self._running_since_s >= WATCH_PAUSE_S / 2
-        if is_proven and self.former is not None and (self._is_final or not self.trial_outcome):
-            self._note_started(self._ordered)  # a further change may come before that is recorded
-            self.trial_outcome = True
+        if is_proven:
+            self.trial.note_proven()
 
     def _on_loss(self, service: Service, why: str, earlier: list[Service]) -> None:
         now_s = time.monotonic()
@@ -868,42 +789,3 @@ class Runner:
             self._must_restart, self._kept = True, earlier
             self._report(service, error)
         self._enter(service, State.FAILED)
-
-
-def _attached_among(services: Iterable[Service]) -> list[Service]:
-    return [each for each in services if each.settings.kind in ("mount", "device")]
-
-
-def _other_mounts(services: Iterable[Service]) -> list[OtherMountService]:
-    return [each for each in services if isinstance(each, OtherMountService)]
-
-
-def mount_point_of(services: Sequence[ServiceSettings]) -> str:
-    """Return the directory on which a list mounts its own volume, or ""."""
-    own = (each for each in services if each.kind == "mount" and not each.volume)
-    return next((each.words[0] for each in own), "")
-
-
-async def _presence(service: Service) -> Presence:
-    try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
-            return await service.presence()
-    except OSError:  # the timeout too
-        return Presence.UNKNOWN
-
-
-async def _close(service: Service) -> None:
-    with contextlib.suppress(ReplError):
-        await _limited(service, "stop", service.close(), CHECK_TIMEOUT_S)
-
-
-async def _limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:
-    """Run one step of a service. Raises ReplError, also at its time limit."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await step
-    except TimeoutError:
-        why = f"it took longer than {timeout_s:g} s"
-        raise service.failure(verb, why, f"find the cause, or raise {verb}_timeout_s") from None
-    except OSError as error:
-        raise service.failure(verb, error.strerror or str(error)) from None

@@ -43,8 +43,9 @@ from repl.node.supervisor.remote.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services.group import WAITING
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
-from repl.node.supervisor.services.runner import Runner, State, StopReason
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import State, StopReason
 from repl.node.supervisor.workers.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 

@@ -19,8 +19,9 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_withheld
 from repl.attach.attachments import FORCE_TIMEOUT_S
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.services.runner import Duty, Runner
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty
 from repl.system.background import spawn
 
 DOUBT_S: Final = 30.0

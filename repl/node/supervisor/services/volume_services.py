@@ -31,12 +31,14 @@ from repl.node.supervisor.remote.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.corrupting_disk import CorruptingDisk
+from repl.node.supervisor.services.entries import mount_point_of
 from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.lineups import notice_of, read_notice
 from repl.node.supervisor.services.reports import ServicesReport
-from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason, mount_point_of
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty, State, StopReason
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
 from repl.node.supervisor.workers.worker_process import ServiceHooks, WorkerProcess
@@ -100,7 +102,7 @@ class VolumeServices:
         self._runner: Runner = Runner(
             volume.start, site, group, self._on_change, self._was_disturbed
         )
-        self._runner.former = volume.former_start
+        self._runner.trial.former = volume.former_start
         has_engine = config.failover.engine != "manual"
         self._tenure = Tenure(site, self._runner, has_engine, self._on_status)
         self._calls = PeerCalls(volume.name, self._peer, self._send_notice)
@@ -162,7 +164,7 @@ class VolumeServices:
     @property
     def trial_outcome(self) -> ReplError | bool:
         """True once the services on trial run, or the error that has ended their trial."""
-        return self._runner.trial_outcome
+        return self._runner.trial.outcome
 
     @property
     def are_due(self) -> bool:
@@ -344,7 +346,7 @@ class VolumeServices:
         )
 
     async def _on_retry(self, _command: RetryServices) -> Message:
-        former = self._runner.former
+        former = self._runner.trial.former
         is_on_trial = former is not None and not self._runner.has_list(former)
         self._next_handover.reset()
         warnings = await self.group.accept_present_data()

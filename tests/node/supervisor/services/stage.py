@@ -5,8 +5,9 @@ import functools
 
 from repl.config.services import parse_service
 from repl.node.supervisor.services.group import Group
-from repl.node.supervisor.services.runner import Runner, StopReason
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import StopReason
 from tests.support.services import Scripted
 
 #: A systemctl that knows one unit, whose properties are files.

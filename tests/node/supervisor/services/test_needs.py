@@ -13,7 +13,7 @@ from repl.attach.mount import filesystems
 from repl.node.supervisor.services.kinds import address, needs, service
 from repl.node.supervisor.services.kinds.address import AddressService
 from repl.node.supervisor.services.kinds.mount import MountService
-from repl.node.supervisor.services.runner import Duty
+from repl.node.supervisor.services.states import Duty
 from tests.node.supervisor.services.stage import in_loop, until
 
 MISSING = "repl-test-missing"

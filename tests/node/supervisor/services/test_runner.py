@@ -10,7 +10,7 @@ from repl.messages.errors import ReplError
 from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.group import Group
-from repl.node.supervisor.services.runner import Duty, State, StopReason
+from repl.node.supervisor.services.states import Duty, State, StopReason
 from repl.node.supervisor.services.survivors import Presence
 from tests.node.supervisor.services.stage import in_loop, until
 
@@ -390,7 +390,7 @@ async def test_a_former_primary_forgets_that_it_has_undone_a_list(on_trial):
     await serve(opened)
     await outcome_of(on_trial, opened, "ab", "ax")
     await leave(opened)
-    assert (opened.has_list(listed(on_trial, "ax")), opened.trial_outcome) == (True, False)
+    assert (opened.has_list(listed(on_trial, "ax")), opened.trial.outcome) == (True, False)
 
 
 @pytest.mark.parametrize(

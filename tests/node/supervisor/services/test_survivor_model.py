@@ -11,8 +11,9 @@ from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, runner
 from repl.node.supervisor.services.group import Group
 from repl.node.supervisor.services.kinds.service import Service
-from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty, State, StopReason
 from repl.node.supervisor.services.survivors import Presence, Survivors
 
 MOUNT = "mount:/db"

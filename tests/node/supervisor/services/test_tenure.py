@@ -7,7 +7,7 @@ import pytest
 from repl.api.placeholders import unanswered_volume, unknown_volume
 from repl.messages.errors import TimedOut
 from repl.node.supervisor.services import programs, tenure
-from repl.node.supervisor.services.runner import Duty, State, StopReason
+from repl.node.supervisor.services.states import Duty, State, StopReason
 from repl.node.supervisor.services.tenure import Tenure
 from tests.node.supervisor.services.stage import in_loop, until
 

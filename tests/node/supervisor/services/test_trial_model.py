@@ -20,8 +20,9 @@ from repl.node.supervisor.services.group import Cluster, Group
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.lineups import Lineups, notice_of, read_notice
-from repl.node.supervisor.services.runner import Duty, Runner
+from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
+from repl.node.supervisor.services.states import Duty
 from tests.node.supervisor.services.test_lineup_orders import BLANK, NONCES, written
 
 ENTRIES = {
@@ -112,7 +113,7 @@ class Node:
         self.group = Group(self.name, self, lambda: cluster, lambda: BLANK.id, self.lineups)
         start, former = self.lists()
         self.runner = ModelRunner(self, start, self.site)
-        self.runner.former = former
+        self.runner.trial.former = former
         self.runner.open()
         self.follow(is_primary=self.is_primary)
 
@@ -141,7 +142,7 @@ class Node:
         other.group.hear(read_notice(self.name, notice_of(self.group.lineup())))
 
     def with_outcome(self):
-        outcome = self.runner.trial_outcome
+        outcome = self.runner.trial.outcome
         trial = outcome if isinstance(outcome, bool) else Trouble(outcome.code, outcome.why, "")
         primary = Primary(self.name, ReplicaReport("db"), (), None, False, 0, trial=trial)
         return with_facts(self.entry, primary)

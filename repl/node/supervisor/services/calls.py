@@ -1,0 +1,39 @@
+"""Call a service within a time limit."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable
+from typing import Final
+
+from repl.messages.errors import ReplError
+from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.survivors import Presence
+
+CHECK_TIMEOUT_S: Final = 10.0
+
+
+async def presence_of(service: Service) -> Presence:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
+            return await service.presence()
+    except OSError:  # the timeout too
+        return Presence.UNKNOWN
+
+
+async def close_quietly(service: Service) -> None:
+    with contextlib.suppress(ReplError):
+        await limited(service, "stop", service.close(), CHECK_TIMEOUT_S)
+
+
+async def limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:
+    """Run one step of a service. Raises ReplError, also at its time limit."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await step
+    except TimeoutError:
+        why = f"it took longer than {timeout_s:g} s"
+        raise service.failure(verb, why, f"find the cause, or raise {verb}_timeout_s") from None
+    except OSError as error:
+        raise service.failure(verb, error.strerror or str(error)) from None
