@@ -288,6 +288,30 @@ def test_a_start_that_skips_a_failed_migrations_lock_fences_the_source(site, alp
 
 
 @pytest.mark.slow
+def test_it_does_so_even_if_a_program_has_the_targets_device_open(site, alpha, guest, disk):
+    beta = replace(site.storage("beta"), caller="start")
+    with opened(alpha.path(disk)) as former, opened(beta.activate(disk, migrated_from="alpha")):
+        read(beta.path(disk))
+        write_to(former, b"the last write")
+        site.place(guest, "beta", lock="migrate")
+        device = beta.activate(disk)
+        with pytest.raises(OSError, match=r"Errno"):
+            write_to(former, b"too late")
+        assert read(device) == b"the last write"
+
+
+@pytest.mark.slow
+def test_the_start_of_a_guest_that_shares_a_migrating_disk_keeps_both_holds(site, alpha, disk):
+    drive = f"scsi1: repl:{disk}\n"
+    site.place(site.new_guest(), "alpha", lock="migrate", config=drive)
+    site.place(site.new_guest(), "alpha", config=drive)
+    with opened(alpha.path(disk)):
+        site.storage("beta").activate(disk, migrated_from="alpha")
+        replace(alpha, caller="start").activate(disk)
+    assert site.holders(disk) == ["alpha", "beta"]
+
+
+@pytest.mark.slow
 def test_a_backup_after_a_failed_migration_fences_the_target_but_not_the_guest(site, alpha, disk):
     with opened(alpha.path(disk)) as source:
         site.storage("beta").activate(disk, migrated_from="alpha")

@@ -115,9 +115,14 @@ sub PVE::LXC::mountpoint_mount ($action) {
     return $action->();
 }
 
+sub PVE::QemuServer::vm_start_nolock ($action) {
+    return $action->();
+}
+
 my %callers = (
     lxc => \&PVE::LXC::mountpoint_mount,
     pvesm => \&PVE::CLI::pvesm::run,
+    start => \&PVE::QemuServer::vm_start_nolock,
     vzdump => \&PVE::VZDump::LXC::archive,
 );
 

@@ -33,7 +33,7 @@ use PVE::Storage::Custom::Repl::Files qw(
 );
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of why_not_taken
+    may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -880,9 +880,9 @@ sub acquire ($daemon, $disk) {
 
     if (@others) {
 
-        # The lock outlasts a failed migration, and a start can skip it. Only a guest that runs
-        # has the device open.
-        return if $may_be_migrating && !detach_if_unused($daemon, $volume);
+        # The lock outlasts a failed migration. A guest that runs has the device open, but so may
+        # another program when a start skips that lock.
+        return if $may_be_migrating && !is_starting($disk) && !detach_if_unused($daemon, $volume);
         take_from($daemon, $disk, @others);
 
         # The device of a failed migration's target may have cached what the source then overwrote.
@@ -890,6 +890,12 @@ sub acquire ($daemon, $disk) {
     }
     $daemon->post("volumes/$volume/acquire", node => this_node());
     return;
+}
+
+# Return whether Proxmox is starting the disk's only guest. It has checked that this does not run.
+sub is_starting ($disk) {
+    my @users = users_of($disk);
+    return @users == 1 && is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
 }
 
 # The target would read old data, and the source's page cache would later overwrite newer writes.
