@@ -212,13 +212,22 @@ def monday_daemon(storage, template_daemon):
     """Proxmox has taken the snapshot `monday`, which has the id 5, and was listed a little late."""
     configure_monday(storage, 100)
     template_daemon.on("GET", "/v1/volumes/a", (200, {"role": "primary", "peers": []}))
-    template_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("5"))
+    template_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, LISTING, monday_of("5"))
     storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
     return template_daemon
 
 
 def test_another_snapshot_with_the_same_name_and_time_is_not_activated(storage, monday_daemon):
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+def test_nor_if_the_node_has_still_listed_it_after_the_next_was_taken(storage, monday_daemon):
+    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "monday")
+    earlier = monday_of("5")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", earlier, earlier, monday_of("6"))
+    storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", earlier)
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 
 
@@ -244,7 +253,7 @@ def test_the_refusal_of_a_renamed_snapshot_tells_its_name(storage, monday_daemon
 
 
 def test_a_record_outlasts_the_deletion_of_another_snapshot(storage, monday_daemon):
-    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("6", "mon"))
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("6", "mon"))
     storage.on_disk("volume_snapshot", "base-100-disk-0", "mon")
     storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "mon")
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
@@ -274,7 +283,7 @@ def unsynced_daemon(tmp_path):
     with FakeDaemon(tmp_path) as daemon:
         daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
         daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"doubt": "its sync is slow"}))
-        daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("5"))
+        daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("5"))
         daemon.on("POST", "/v1/volumes/a/snapshot-delete", (200, {}))
         daemon.on("GET", "/v1/volumes/a", (200, {"holder": {"node": "alpha", "number": 1}}))
         daemon.on("POST", "/v1/failed-devices", (200, {"open": {}}))

@@ -1146,6 +1146,7 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
+    my @earlier_ids = ids_named($daemon, $volume, $name);
     my $has_device = $daemon->has_device($volume);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
@@ -1155,14 +1156,24 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
         require_synced($daemon, $disk, $has_device && $doubt);
     };
     eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
-    record_new_snapshot($daemon, $disk, $name);
+    record_new_snapshot($daemon, $disk, $name, @earlier_ids);
     return;
 }
 
+# Return the ids that this node lists under the name. Its replica may have yet to hear of a deletion.
+sub ids_named ($daemon, $volume, $name) {
+    my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
+    return map { $_->{id} } grep { $_->{name} eq $name } $listed->@*;
+}
+
 # The snapshot is complete, so only the check of `require_snapshot` is lost without its record.
-sub record_new_snapshot ($daemon, $disk, $name) {
+sub record_new_snapshot ($daemon, $disk, $name, @earlier_ids) {
     my $volume = volume_of($disk);
-    my $find = sub { newest_named($volume, $name, snapshots($daemon, $volume)) };
+    my %is_earlier = map { $_ => 1 } @earlier_ids;
+    my $find = sub {
+        my @new = grep { !$is_earlier{ $_->{id} } } snapshots($daemon, $volume);
+        return newest_named($volume, $name, @new);
+    };
 
     # A replica that is catching up hears of it a moment later.
     my $await = sub { patiently($NEW_SNAPSHOT_WAIT_S, ['NO_SUCH_SNAPSHOT'], $find) };
