@@ -408,3 +408,34 @@ def test_a_stream_of_the_wrong_length_leaves_no_disk(site, alpha, tmp_path, data
     file.write_bytes(struct.pack("<Q", MIB) + b"x" * data_bytes)
     refusal(import_disk, alpha, file, f"vm-{guest}-disk-0")
     assert alpha.sizes(guest) == {}
+
+
+@pytest.mark.slow
+def test_a_backup_replaces_the_snapshot_that_an_earlier_one_has_left(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    backup = replace(alpha, caller="vzdump")
+    for text in (b"monday", b"tuesday"):
+        write(alpha.activate(disk), text)
+        backup.on_disk("volume_snapshot", disk, "vzdump")
+        assert read(alpha.activate(disk, "vzdump")) == text
+
+
+@pytest.mark.slow
+def test_but_not_an_operators_snapshot_with_that_name(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    backup = replace(alpha, caller="vzdump")
+    backup.on_disk("volume_snapshot", disk, "vzdump")
+    site.nodes["alpha"].ctl_ok("snapshot", "delete", disk, "vzdump")
+    site.nodes["alpha"].ctl_ok("snapshot", "create", disk, "vzdump")
+    assert refusal(backup.on_disk, "volume_snapshot", disk, "vzdump").code == "SNAPSHOT_EXISTS"
+
+
+@pytest.mark.slow
+def test_nor_that_of_another_container_which_shares_the_disk(site, alpha):
+    disk = alpha.alloc(site.new_guest())
+    backup = replace(alpha, caller="vzdump")
+    config = f"mp0: repl:{disk},mp=/srv\n\n[vzdump]\nmp0: repl:{disk},mp=/srv\n"
+    site.place(site.new_guest(), "alpha", config=config, kind="lxc")
+    backup.on_disk("volume_snapshot", disk, "vzdump")
+    site.place(site.new_guest(), "alpha", config=config, kind="lxc")
+    assert refusal(backup.on_disk, "volume_snapshot", disk, "vzdump").code == "SNAPSHOT_EXISTS"

@@ -33,7 +33,8 @@ use PVE::Storage::Custom::Repl::Files qw(
 );
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
+    may_be_used_on snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of
+    why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -1147,6 +1148,7 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     my @earlier_ids = ids_named($daemon, $volume, $name);
+    remove_snapshot($daemon, $volume, $name) if is_left_by_backup($disk, $name, @earlier_ids);
     my $has_device = $daemon->has_device($volume);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
@@ -1164,6 +1166,15 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
 sub ids_named ($daemon, $volume, $name) {
     my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
     return map { $_->{id} } grep { $_->{name} eq $name } $listed->@*;
+}
+
+# If a container's backup cannot delete its snapshot, the next one tries once more, and then forgets
+# it. All later ones would fail for its name. Another container that shares the disk may need it.
+sub is_left_by_backup ($disk, $name, @ids) {
+    return 0 if $name ne 'vzdump' || !is_called_by(qr/\APVE::VZDump::LXC::/);
+    my ($recorded_id) = recorded_snapshot($disk->{volid}, $name) or return 0;
+    my @sections = snapshot_sections($disk, $name);
+    return @sections <= 1 && any { $_ eq $recorded_id } @ids;
 }
 
 # The snapshot is complete, so only the check of `require_snapshot` is lost without its record.

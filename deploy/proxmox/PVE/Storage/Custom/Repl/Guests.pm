@@ -12,7 +12,8 @@ use PVE::Cluster;
 
 our @EXPORT_OK = qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    lock_of may_be_used_on snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
+    lock_of may_be_used_on snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of
+    users_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
