@@ -1162,7 +1162,7 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     return;
 }
 
-# Return the ids that this node lists under the name. Its replica may have yet to hear of a deletion.
+# Return the ids that this node lists under the name. Its replica may not know of a deletion yet.
 sub ids_named ($daemon, $volume, $name) {
     my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
     return map { $_->{id} } grep { $_->{name} eq $name } $listed->@*;
