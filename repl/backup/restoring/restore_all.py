@@ -379,7 +379,7 @@ class ClusterRestore:
     def _require_not_undone(self, name: str, held: str) -> None:
         """Raise ReplError unless a volume with the bookmark of a restore is known to have data.
 
-        A restore that is interrupted at its very end is rolled back, and leaves the bookmark.
+        A rollback leaves the bookmark. So does a restore that release 0.5 undoes at its very end.
         """
         if self._client.run(SnapshotList(), name).get("unwritten_since") == RESTORED_STEM + held:
             return

@@ -4,6 +4,9 @@ The restore-mark rule: a restore writes only while a stored generation names a s
 to. Only its end removes that mark. So whatever interrupts it, the rollback rule brings the old data
 back before a client is served.
 
+The bookmark rule: an ordinary volume gets the snapshot of its restored data only once no member has
+that mark. Its bookmark counts as proof of the restore, and would outlast the rollback.
+
 The standby rule: while the current generation has `standby`, no client is served from the backing,
 and only a restore that knows this very text may change it.
 """
@@ -143,7 +146,7 @@ class Restore:
         self._writes.write(op, kind, offset, length, False)
 
     def finish(self, number: int, restore_id: int, name: str, standby: str) -> None:
-        """Take the snapshot `name` of the restored data, and remove the mark.
+        """Remove the mark, and take the snapshot `name` of the restored data.
 
         The writer must have had a reply to each of its writes. With a text in `standby`, the volume
         is a standby from then on.
@@ -161,15 +164,21 @@ class Restore:
     def _finish(self, name: str, standby: str) -> Steps:
         volume = self._volume
         yield lambda: not self._writes.pending
+        if standby:  # its clients read that snapshot as soon as the text names it
+            yield from self._take_restored(name)
+        yield from self._rollback.renew(0, standby)
+        volume.emit("RESTORE_FINISHED", name=name)
+        yield self._rollback.flush()
+        if not standby:
+            yield from self._take_restored(name)
+        self._end(granted())
+
+    def _take_restored(self, name: str) -> Steps:
         yield lambda: self._cuts.judge(name, RESTORED).code != "VOLUME_BUSY"
         # Without this snapshot the data is whole too. One that exists already has the same bytes.
         taken: Awaited[Verdict] = Awaited()
         self._cuts.take(CutOrder(name, RESTORED, taken.set))
         yield taken
-        yield from self._rollback.renew(0, standby)
-        volume.emit("RESTORE_FINISHED", name=name)
-        yield self._rollback.flush()
-        self._end(granted())
 
     def on_disconnected(self, restore_id: int) -> None:
         """The writer has left. Once it has asked for the end, it is no longer needed."""

@@ -89,7 +89,7 @@ def undone(tmp_path):
     back_up_together(store, settings={"snapshot_size": 1 << 30}, data=image("a"))
     with cluster(tmp_path / "store", 2) as nodes:
         alpha = nodes["alpha"]
-        # This leaves what a power cut does between the restore's snapshot and its end.
+        # This leaves what a power cut at the very end of a restore did in release 0.5.
         with mock.patch.object(onto_volume, "tidy", side_effect=KeyboardInterrupt):
             main(["--socket", str(alpha.control), *RESTORE_ALL])
         blank = min(steps.holders(alpha, "data"))

@@ -1541,6 +1541,14 @@ MUTANTS: tuple[Mutant, ...] = (
         features="restores",
     ),
     mutant(
+        "prove-a-restore-that-may-still-be-undone",
+        "Restore._finish",
+        "if standby:",
+        "if True:",
+        Rule.ROLLBACK,
+        features="restores",
+    ),
+    mutant(
         "serve-a-standby",
         "Rollback.update",
         "is_rolling_back or is_standby",

@@ -48,6 +48,8 @@ class Checker:
         self._target: dict[str, int] = {}
         #: The snapshots that restores have taken, and that no operator has rolled back to.
         self._undos: set[int] = set()
+        #: The names of the snapshots that prove a restore onto an ordinary volume.
+        self.proofs: set[str] = set()
         #: Whether a node has stored the mark of a rollback.
         self.has_marked = False
         #: How many snapshots were read and compared, and how many rollbacks have ended.
@@ -68,8 +70,18 @@ class Checker:
             self._images[snapshot.id] = node
         if snapshot.kind == ROLLBACK and node.core.snapshots.restore.id:
             self._undos.add(snapshot.id)
+        if snapshot.name in self.proofs:
+            self._check_lasting(node, snapshot)
         if not node.ledger.allows(node.data.image):
             self._stale.add(snapshot.id)
+
+    def _check_lasting(self, node: Node, proof: Snapshot) -> None:
+        """No member that takes over may undo a restore of which there is a proof."""
+        members = node.laws.record.generation.members
+        for member in self._world.every.values():
+            if member.node_id in members and member.laws.record.generation.rollback_to:
+                what = f"{node.name} cuts {proof.name}, and {member.name} would undo that restore"
+                raise Violation(Rule.ROLLBACK, what)
 
     def on_taken(self, name: str) -> None:
         snapshot = self._named[name]
