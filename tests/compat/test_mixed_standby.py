@@ -4,27 +4,48 @@ import pytest
 
 from tests.e2e.cluster.test_second_copies import retire_on_beta
 from tests.e2e.cluster.test_wastebasket import create
-from tests.support.listing import code_of, ctl, wait_all_up
+from tests.support.listing import code_of, ctl, wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_5, released_tree
 
 pytestmark = pytest.mark.slow
 
 
-def test_a_second_copy_is_refused_only_if_its_node_would_update_it(tmp_path):
+@pytest.fixture
+def nodes(tmp_path):
+    """Yield a cluster in which only gamma is upgraded, with the volume `db` and its `standby`."""
     store = ("[stores.far]", f'url = "{tmp_path / "store"}"')
-    with Nodes.make(3, lease_s=2, cluster=store) as nodes:
-        alpha, beta, gamma = nodes
+    with Nodes.make(3, lease_s=2, cluster=store) as made:
+        alpha, beta, _gamma = made
         alpha.root = beta.root = released_tree(RELEASE_0_5)
-        nodes.start()
-        wait_all_up(nodes.all)
+        made.start()
+        wait_all_up(made.all)
         ctl(alpha, "backup", "init", "far", "--no-key")
         create(alpha)
         create(alpha, "standby")
         ctl(alpha, "backup", "create", "db", "far")
         ctl(alpha, "backup", "follow", "far", "db", "standby")
-        undelete = retire_on_beta(alpha, "standby")
-        assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
-        ctl(alpha, "backup", "activate", "standby")
-        assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
-        ctl(gamma, *retire_on_beta(alpha, "db"))
+        yield made
+
+
+def delete_and_undelete(alpha, name):
+    """Bring a volume back with its primary on alpha."""
+    ctl(alpha, "delete", name, f"--confirm={name}")
+    ctl(alpha, "undelete", name, "--from=alpha")
+    wait_healthy(alpha, name)
+
+
+def test_a_second_copy_is_refused_only_if_its_node_would_update_it(nodes):
+    alpha, _beta, gamma = nodes
+    assert code_of(gamma, *retire_on_beta(alpha, "standby")) == "PEER_TOO_OLD"
+    ctl(gamma, *retire_on_beta(alpha, "db"))
+
+
+def test_an_undelete_hides_no_activation(nodes):
+    alpha, _beta, gamma = nodes
+    of_standby, of_db = (retire_on_beta(alpha, name) for name in ("standby", "db"))
+    ctl(alpha, "backup", "activate", "standby")
+    for name in ("standby", "db"):
+        delete_and_undelete(alpha, name)
+    assert code_of(gamma, *of_standby) == "PEER_TOO_OLD"
+    ctl(gamma, *of_db)

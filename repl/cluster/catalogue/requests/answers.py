@@ -56,8 +56,10 @@ class Answer:
     #: The first reason why it would not fail over, apart from the voters; or "".
     failover_blocker: str = ""
     undo_versions: int = 0
-    #: It is a standby, or is known to have been activated.
-    has_followed: bool = False
+    is_standby: bool = False
+    #: The id of the fork that its last activation has begun, or else of the first volume that had
+    #: this data. 0 if it has none.
+    root_line: int = 0
 
 
 @dataclass(frozen=True, slots=True)

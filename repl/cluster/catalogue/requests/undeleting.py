@@ -31,6 +31,7 @@ from repl.cluster.catalogue.placement.placement import RandomId
 from repl.cluster.catalogue.recovery import kept_copies
 from repl.cluster.catalogue.recovery.kept_copies import Inventories, KeptCopy, Obstacle
 from repl.cluster.catalogue.requests import orders
+from repl.cluster.catalogue.requests.answers import Answer
 from repl.config.services import list_digest
 from repl.messages import units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -542,6 +543,13 @@ def relatives(view: ClusterView, kept: Kept) -> list[VolumeEntry]:
     """Return a kept copy's volume if that still exists, and those that were undeleted from it."""
     found = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
     return found + [each for each in heirs_of(kept, view.catalogue) if each not in found]
+
+
+def is_or_was_standby(view: ClusterView, answer: Answer) -> bool:
+    """An activation begins a root that is no volume's id, and an undelete passes that root on."""
+    volumes = view.catalogue.volumes.values()
+    first_lines = {each for it in volumes for each in (it.volume_id, *it.former_volume_ids)}
+    return answer.is_standby or answer.root_line not in {0, *first_lines}
 
 
 def _twins(

@@ -128,6 +128,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     holder = status.get("holder")
     group = status.get("group")
     undo = status.get("undo")
+    line = status.get("line")
     # The voters are the same for all volumes.
     blockers = (e for e in failover_blockers(status) if e["code"] not in health.VOTER_BLOCKERS)
     return Answer(
@@ -146,16 +147,9 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         leader_id=int(group["leader_id"], 16) if group else 0,
         failover_blocker=next((each["why"] for each in blockers), ""),
         undo_versions=undo["versions"] if undo else 0,
-        has_followed=bool(status.get("standby")) or _was_activated(status, volume),
+        is_standby=bool(status.get("standby")),
+        root_line=int(line["root"] or "0", 16) if line else 0,
     )
-
-
-def _was_activated(status: VolumeStatus, volume: VolumeEntry) -> bool:
-    """An activation begins a new root. An undeleted volume has that of its origin instead."""
-    line = status.get("line")
-    if not line or volume.origin:
-        return False
-    return int(line["root"] or "0", 16) not in (0, volume.volume_id, *volume.former_volume_ids)
 
 
 def _takes_writes(status: VolumeStatus) -> bool:

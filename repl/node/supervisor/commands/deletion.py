@@ -372,7 +372,7 @@ async def _has_followed(participant: Participant, view: ClusterView, kept: Kept)
     for volume in undeleting.relatives(view, kept):
         if view.lacking_standbys(volume.nodes):
             found = await participant.inquiry.answers(volume, filter(view.is_up, volume.nodes))
-            if any(each and each.has_followed for each in found.values()):
+            if any(each and undeleting.is_or_was_standby(view, each) for each in found.values()):
                 return True
     return False
 
