@@ -420,7 +420,11 @@ class ClusterRestore:
         """Write the backup, and return whether the volume has not been in service with its data."""
         observer, name = self._observer, volume.name
         target = self._require_blank(name)
-        is_untouched = self._is_untouched(name, self._entry(name) or {}, backup.id)
+        entry = self._entry(name) or {}
+        is_untouched = self._is_untouched(name, entry, backup.id)
+        if not self._client.run(SnapshotList(), name).get("restored"):
+            # A primary that fails at the very end leaves the data without the bookmark.
+            is_untouched = entry.get("settings_from") == backup.id
         is_blank = onto_volume.is_blank(target)
         if is_blank:
             self.settings.begin(volume)

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from repl.api.client import Client
-from repl.api.commands import Acquire
-from repl.backup.restoring import onto_volume, restore_all
+from repl.api.commands import Acquire, RestoreFinish
+from repl.backup.restoring import apply, onto_volume, restore_all
 from repl.backup.store.directory import Directory
 from repl.cli.main import main
 from tests.backup.scene import back_up_together, new_store
@@ -138,6 +138,24 @@ def test_an_undone_restore_does_not_pass_while_the_volume_is_held(undone):
     Client(str(alpha.control)).run(Acquire(node="beta"), "data")
     wait_for(lambda: not alpha.volume("data")["usage"]["backing_bytes"])
     assert failure_on(alpha) == "RESTORE_INTERRUPTED"
+
+
+def test_a_restore_that_has_ended_without_its_snapshot_gets_its_settings(tmp_path):
+    def without_snapshot(**fields):
+        return RestoreFinish(**fields | {"backup": "too-long" * 7})
+
+    store = new_store(Directory(tmp_path / "store"), None)
+    back_up_together(store, settings={"snapshots": {"daily": 3}}, data=image("a"))
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha = nodes["alpha"]
+        with (
+            mock.patch.object(apply, "RestoreFinish", without_snapshot),
+            mock.patch.object(onto_volume, "tidy", side_effect=KeyboardInterrupt),
+        ):
+            main(["--socket", str(alpha.control), *RESTORE_ALL])
+        assert any(steps.read(alpha, "data"))
+        ctl(alpha, *RESTORE_ALL, "--enable")
+        assert listed(alpha, "data")["settings"]["snapshots"] == {"daily": 3}
 
 
 def test_a_held_volume_that_shares_all_its_blocks_is_not_blank():
