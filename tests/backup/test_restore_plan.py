@@ -27,3 +27,19 @@ def test_a_restore_trims_the_holes_that_may_be_damage(
     # Damage is in no change map.
     plan = RestorePlan(store, backup, Image(present, hides=range(len(present))), base)
     assert list(plan.trusted_holes()) == [(at * CHUNK_BYTES, n * CHUNK_BYTES) for at, n in trimmed]
+
+
+def test_a_restore_writes_a_chunk_whose_hole_is_healed_meanwhile(store, monkeypatch):
+    backup = create(store, Image("ab")).manifest
+    healed = Image("ab")
+    monkeypatch.setattr(healed, "data", lambda: [(0, CHUNK_BYTES + 512)])
+    assert list(map(bool, RestorePlan(store, backup, healed, None).needs)) == [False, True]
+
+
+def test_a_standby_keeps_the_hole_of_a_chunk_that_the_store_has_under_two_names(store, monkeypatch):
+    base = create(store, Image("ab")).manifest
+    monkeypatch.setattr(store, "condemned", lambda: set(store.page(base.page(0))[:2]))
+    backup = create(store, Image("ab")).manifest
+    damaged = Image("ab")
+    monkeypatch.setattr(damaged, "data", lambda: [(0, CHUNK_BYTES + 512)])
+    assert not list(RestorePlan(store, backup, damaged, base).trusted_holes())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from array import array
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
@@ -254,19 +255,35 @@ class RestorePlan:
         for at in range(first, end):
             found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
             self.meets_data |= found != ZEROES
-            self._in_doubt[at] |= self._changed[at] or held[at - first] != wanted[at - first]
-            if found[:DIGEST_BYTES] != wanted[at - first][:DIGEST_BYTES]:
+            digest = wanted[at - first][:DIGEST_BYTES]
+            self._in_doubt[at] |= self._changed[at] or held[at - first][:DIGEST_BYTES] != digest
+            if found[:DIGEST_BYTES] != digest:
                 self.needs[at] = _BLANK if found == ZEROES else _OTHER
 
     def _read(self, numbers: list[int]) -> Iterator[bytes | None]:
         chunk_bytes = self._store.chunk_bytes
         for number in numbers:
-            length = min(chunk_bytes, self._size_bytes - number * chunk_bytes)
+            offset = number * chunk_bytes
+            length = min(chunk_bytes, self._size_bytes - offset)
             self.read_bytes += length
             try:
-                yield self._old.read(number * chunk_bytes, length).ljust(chunk_bytes, b"\0")
+                data = self._old.read(offset, length)
             except ReplError:
                 yield None  # such as a bad sector, which the write replaces
+            else:
+                yield None if self._fills_hole(offset, data) else data.ljust(chunk_bytes, b"\0")
+
+    def _fills_hole(self, offset: int, data: bytes) -> bool:
+        """Return whether a heal has put data into a hole since. The hole's trim would erase it."""
+        edges, end = self._edges, offset + len(data)
+        first = bisect_right(edges, offset)
+        # An even index is the start of data, and so the end of a hole.
+        for index in range(first + first % 2, bisect_right(edges, end) + 1, 2):
+            start = max(edges[index - 1] if index else 0, offset)
+            stop = min(edges[index], end) if index < len(edges) else end
+            if data.count(0, start - offset, stop - offset) < stop - start:
+                return True
+        return False
 
     def _digest(self, data: bytes | None) -> bytes:
         if data is None:

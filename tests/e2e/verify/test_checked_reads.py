@@ -8,6 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from repl.api.client import Client
+from repl.backup.access import resolve
+from repl.backup.restoring.apply import Target, apply
+from repl.backup.taking.snapshot import SnapshotSource
 from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
 from tests.e2e.disks.test_lost_blocks import WITHOUT_DIGESTS
 from tests.e2e.snapshots.steps import connected
@@ -202,6 +206,27 @@ def test_a_heal_does_not_undo_a_restore_where_damage_has_made_a_hole(small_pair)
     backup(alpha, "restore", *store, made["id"], "--volume=r0", "--confirm=r0")
     alpha.ctl_ok("verify", "r0", "--heal")
     assert [read(alpha, offset) for offset in offsets] == [bytes(BLOCK)] * 2
+
+
+@slow
+@default_cache_only
+def test_a_restore_keeps_a_hole_that_is_healed_while_it_compares(small_pair, monkeypatch):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    made = backup(alpha, "create", "r0", *new_store(small_pair))
+    punch_hole(alpha.backing(), UNSAMPLED)
+    find_data = SnapshotSource.data
+
+    def find_data_and_heal(source):
+        yield from find_data(source)
+        verify(alpha, "--heal")
+
+    monkeypatch.setattr(SnapshotSource, "data", find_data_and_heal)
+    client = Client(str(alpha.control))
+    folder = small_pair.folder
+    store = resolve(client, str(folder / "store"), str(folder / "key"), "").open()
+    apply(store, store.manifest(made["id"]), Target.of(client, "r0"))
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
 @slow
