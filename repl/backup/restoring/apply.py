@@ -30,8 +30,11 @@ from repl.api.commands import (
     RestoreWrite,
     SnapshotDelete,
     SnapshotList,
+    VerifyShow,
+    VerifyStart,
 )
 from repl.api.schema import StandbyStatus
+from repl.api.status import is_in_sync, read_volume
 from repl.attach.client.connect import Connect, NoConnection, dial, exactly
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.restoring.restore import Salvaging
@@ -39,7 +42,7 @@ from repl.backup.store.manifest import Manifest
 from repl.backup.store.names import DIGEST_BYTES, ZEROES
 from repl.backup.store.store import Damaged, Progress, Store, no_progress
 from repl.backup.taking.create import Ranges, Source
-from repl.backup.taking.snapshot import connect, listed_damage
+from repl.backup.taking.snapshot import POLL_PAUSE_S, connect, listed_damage
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 from repl.system.images import filled
@@ -52,6 +55,8 @@ REPLY_S: Final = 600.0
 HANDSHAKE_S: Final = 10.0
 #: The length of a request has 32 bits.
 TRIM_BYTES_MAX: Final = 1 << 30
+#: Below this share of data with digests, more is lacking than that of the latest writes.
+COVERED_SHARE_MIN: Final = 0.5
 #: The refusals of `RestoreWrite` that come before the volume depends on its undo snapshot.
 _REFUSED_UNMARKED: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 #: What a chunk needs: nothing, a write over zeroes, or a write over other data.
@@ -102,7 +107,7 @@ def apply(
     """
     client, volume = target.client, target.volume
     lasting: dict[str, Any] = {"keeps_undo": True} if keeps_undo and before else {}
-    damage = [(each["offset"], each["length"]) for each in listed_damage(client, volume)]
+    damage = _listed_ranges(target)
     begun = client.run(RestoreBegin(standby=standby_text.encode(before), **lasting), volume)
     ticket, undo, is_marked = begun["ticket"], begun["undo"], False
     try:
@@ -112,6 +117,9 @@ def apply(
                 raise NoConnection(f"the snapshot {undo} is gone")
             with contextlib.closing(old):
                 plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
+            if not only_blank:
+                _compare_replicas(target, *plan.trusted_range(), comparing)
+                plan.overwrite(_listed_ranges(target))
             replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
             # Beside other data, zeroes are data too.
             if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
@@ -147,6 +155,37 @@ def apply(
             with contextlib.suppress(ReplError):
                 client.run(SnapshotDelete(name=undo), volume)
     return Applied(undo, plan.read_bytes, writer.written_bytes)
+
+
+def _listed_ranges(target: Target) -> Ranges:
+    listed = listed_damage(target.client, target.volume)
+    return [(each["offset"], each["length"]) for each in listed]
+
+
+def _compare_replicas(target: Target, offset: int, length: int, progress: Progress) -> None:
+    """Have the differences of a range listed, unless the primary's digests vouch for its reads.
+
+    Damage, such as a lost write, may have left just the backup's content on the primary.
+    """
+    client, volume = target.client, target.volume
+    status = read_volume(client.volume(volume))
+    digests = status.get("digests")
+    is_checked = digests is not None and digests["covered_share"] >= COVERED_SHARE_MIN
+    if is_checked or not (length and status["peers"] and is_in_sync(status)):
+        return
+    run = client.run(VerifyShow(), volume)["verify"]["run"]
+    if run is not None and run["state"] == "running":
+        return  # its rate limit may make it last for days
+    try:
+        run = client.run(VerifyStart(offset=offset, length=length), volume)["verify"]["run"]
+    except Refused:
+        return  # the peer has just left, or another verify has just begun
+    while run is not None and run["state"] == "running":
+        if not is_in_sync(read_volume(client.volume(volume))):
+            return
+        progress(run["done_bytes"], run["done_bytes"] + run["remaining_bytes"])
+        time.sleep(POLL_PAUSE_S)
+        run = client.run(VerifyShow(), volume)["verify"]["run"]
 
 
 def has_data(store: Store, volume: str) -> Refused:
@@ -232,6 +271,11 @@ class RestorePlan:
             done_bytes = (number + 1) * store.page_names * store.chunk_bytes
             if self.read_bytes:
                 progress(min(done_bytes, size_bytes), size_bytes)
+        self.overwrite(damage)
+
+    def overwrite(self, damage: Ranges) -> None:
+        """Write the chunks of these ranges whole, whatever the comparison has found."""
+        store = self._store
         for start, length in damage:
             first, end = start // store.chunk_bytes, store.count_chunks(start + length)
             self.needs[first:end] = bytes([_OTHER]) * len(self.needs[first:end])
@@ -289,6 +333,19 @@ class RestorePlan:
         if data is None:
             return b""
         return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
+
+    def trusted_range(self) -> tuple[int, int]:
+        """Return the start and the length of a range around all that was read and is to stay."""
+        flags = zip(self._changed, self._data, self.needs, strict=True)
+        trusted = bytes(
+            is_changed and is_data and need != _OTHER for is_changed, is_data, need in flags
+        )
+        if 1 not in trusted:
+            return 0, 0
+        chunk_bytes = self._store.chunk_bytes
+        start = trusted.index(1) * chunk_bytes
+        end = min((trusted.rindex(1) + 1) * chunk_bytes, self._size_bytes)
+        return start, end - start
 
     def trusted_holes(self) -> Iterator[tuple[int, int]]:
         """Yield the holes that the comparison has taken for zeroes, and that no write may reach.

@@ -231,6 +231,23 @@ def test_a_restore_keeps_a_hole_that_is_healed_while_it_compares(small_pair, mon
 
 @slow
 @default_cache_only
+@pytest.mark.parametrize("former", [bytes(BLOCK), block_at(0)], ids=["zeroes", "data"])
+def test_a_heal_does_not_undo_a_restore_where_the_disk_has_lost_a_write(small_pair, former):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    write(alpha, UNSAMPLED, former)
+    store = new_store(small_pair)
+    made = backup(alpha, "create", "r0", *store)
+    write(alpha, UNSAMPLED, block_at(BLOCK))
+    verify(alpha)
+    damage(alpha, UNSAMPLED, former)
+    backup(alpha, "restore", *store, made["id"], "--volume=r0", "--confirm=r0")
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == former
+
+
+@slow
+@default_cache_only
 def test_a_block_that_differs_on_both_replicas_fails(small_pair):
     start_covered(small_pair)
     damage(small_pair.alpha, UNSAMPLED, b"one")
