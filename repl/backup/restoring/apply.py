@@ -117,8 +117,9 @@ def apply(
                 raise NoConnection(f"the snapshot {undo} is gone")
             with contextlib.closing(old):
                 plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
-            if not only_blank:
-                _compare_replicas(target, *plan.trusted_range(), comparing)
+            offset, length = plan.trusted_range()
+            if length and not only_blank:
+                _compare_replicas(target, offset, length, comparing)
                 plan.overwrite(_listed_ranges(target))
             replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
             # Beside other data, zeroes are data too.
@@ -169,9 +170,9 @@ def _compare_replicas(target: Target, offset: int, length: int, progress: Progre
     """
     client, volume = target.client, target.volume
     status = read_volume(client.volume(volume))
-    digests = status.get("digests")
-    is_checked = digests is not None and digests["covered_share"] >= COVERED_SHARE_MIN
-    if is_checked or not (length and status["peers"] and is_in_sync(status)):
+    if "digests" not in status or not status["peers"] or not is_in_sync(status):
+        return
+    if status["digests"] is not None and status["digests"]["covered_share"] >= COVERED_SHARE_MIN:
         return
     run = client.run(VerifyShow(), volume)["verify"]["run"]
     if run is not None and run["state"] == "running":
