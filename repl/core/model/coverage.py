@@ -479,12 +479,12 @@ class Coverage:
     def on_hole_zeroed(self, offset: int, length: int) -> None:
         """Record a zeroing that needs no intent, because the range is a hole on the primary.
 
-        The hole may itself be damage, so a digest may describe other content there.
+        The hole may itself be damage, so a digest may describe other content there. That includes
+        one which is not stored yet.
         """
         self.release_for_change(offset, length)
-        if self.is_on:
-            for span in spans_in(self.tabled, offset, length, True):
-                self.on_change(*span)
+        for span in self.not_known_as_zeroes(offset, length):
+            self.on_change(*span)
 
     def not_known_as_zeroes(self, offset: int, length: int) -> list[Span]:
         """Return the parts of a range in which a hole may be damage, in any order.

@@ -117,6 +117,16 @@ def test_zeroing_a_hole_uncovers_only_extents_with_a_table():
     assert uncovered(coverage) == [(MIB, MIB)]
 
 
+def test_zeroing_a_hole_voids_the_first_digest_of_an_extent_that_waits_to_be_stored():
+    coverage = new_coverage()
+    coverage.on_change(0, BLOCK)
+    watch = coverage.watch(0.0, ())
+    coverage.on_hole_zeroed(0, BLOCK)
+    coverage.on_tabled(0)
+    coverage.on_stored(watch, 0, BLOCK)
+    assert uncovered(coverage) == [(0, BLOCK)]
+
+
 def test_growing_uncovers_only_a_short_last_block():
     coverage = new_coverage(MIB + 512)
     coverage.resize(SIZE_BYTES, 12)
