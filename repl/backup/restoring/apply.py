@@ -33,7 +33,7 @@ from repl.api.commands import (
     VerifyShow,
     VerifyStart,
 )
-from repl.api.schema import StandbyStatus
+from repl.api.schema import StandbyStatus, VerifyRunStatus, VerifyStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.client.connect import Connect, NoConnection, dial, exactly
 from repl.attach.daemon_volumes import DaemonVolumes
@@ -174,19 +174,21 @@ def _compare_replicas(target: Target, offset: int, length: int, progress: Progre
         return
     if status["digests"] is not None and status["digests"]["covered_share"] >= COVERED_SHARE_MIN:
         return
-    run = client.run(VerifyShow(), volume)["verify"]["run"]
-    if run is not None and run["state"] == "running":
+    if _running_verify(target) is not None:
         return  # its rate limit may make it last for days
     try:
-        run = client.run(VerifyStart(offset=offset, length=length), volume)["verify"]["run"]
+        client.run(VerifyStart(offset=offset, length=length), volume)
     except Refused:
         return  # the peer has just left, or another verify has just begun
-    while run is not None and run["state"] == "running":
-        if not is_in_sync(read_volume(client.volume(volume))):
-            return
+    while (run := _running_verify(target)) and is_in_sync(read_volume(client.volume(volume))):
         progress(run["done_bytes"], run["done_bytes"] + run["remaining_bytes"])
         time.sleep(POLL_PAUSE_S)
-        run = client.run(VerifyShow(), volume)["verify"]["run"]
+
+
+def _running_verify(target: Target) -> VerifyRunStatus | None:
+    shown = target.client.run(VerifyShow(), target.volume)["verify"]
+    run = conform(VerifyStatus, shown)["run"]
+    return run if run is not None and run["state"] == "running" else None
 
 
 def has_data(store: Store, volume: str) -> Refused:
