@@ -34,6 +34,7 @@ esac
 SERVERS = {
     "without the variable": {"launcher": "env -u REPL_SERVICE_ID", "directory": '"$1"'},
     "without an open file": {"launcher": "", "directory": "/"},
+    "without either": {"launcher": "env -u REPL_SERVICE_ID setsid", "directory": "/"},
 }
 
 

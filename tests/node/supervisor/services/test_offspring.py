@@ -98,3 +98,11 @@ def test_server_without_an_open_file_is_still_known_after_a_rename(node):
     found.has_any()
     follow_rename(node.folder, "db", "renamed")
     assert node.offspring("renamed").has_any()
+
+
+def test_descendant_without_the_variable_is_a_process_of_the_service(node):
+    found = node.offspring()
+    server = node.shell(":", **{VARIABLE: found.id})
+    tell(server, f"cd {node.folder}; env -i sleep 60 & cd /; sleep 0.1")
+    found.look()
+    assert found.keeps_volume_open(with_unmarked=False)

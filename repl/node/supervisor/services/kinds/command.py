@@ -16,6 +16,7 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.offspring import VARIABLE, Offspring
+from repl.node.supervisor.services.kinds.reaper import under_reaper
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.survivors import Presence
@@ -68,8 +69,9 @@ class CommandService(Service):
         self._offspring.expect()
         self._looks = 0
         search = spawn(asyncio.get_running_loop(), self._keep_searching(), f"watch {self.name}")
+        command = under_reaper([*self.settings.words, "start"])
         try:
-            await self._call("start", {VARIABLE: self._offspring.id})
+            await self._call("start", command, {VARIABLE: self._offspring.id})
         finally:  # one that fails may leave a server too
             search.cancel()
             self._renew(must_search=True)
@@ -81,7 +83,7 @@ class CommandService(Service):
             self._renew(must_search=True)
 
     async def stop(self) -> None:
-        await self._call("stop", {})
+        await self._call("stop", [*self.settings.words, "stop"], {})
 
     async def cut_off(self) -> None:
         # An unmarked server can be found only while the mount exists.
@@ -154,8 +156,8 @@ class CommandService(Service):
         except OSError:
             return False
 
-    async def _call(self, verb: str, more_variables: dict[str, str]) -> None:
-        site, command = self._site, [*self.settings.words, verb]
+    async def _call(self, verb: str, command: list[str], more_variables: dict[str, str]) -> None:
+        site = self._site
         ran = await programs.run_on_host(command, site.variables | more_variables, site.run)
         if ran.status:
             raise self.failure(verb, ran.last_line)

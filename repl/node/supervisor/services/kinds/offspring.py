@@ -1,9 +1,10 @@
 """The processes that the `start` of a command has left in the background.
 
-They inherit a variable, which marks them. But a server can run without it, as in a container, or
-can overwrite its environment. So to find none proves nothing. A program counts as gone only if
-marked processes were seen to use a volume of the list, and have ended. They may only be its
-helpers, so an unmarked user that has appeared during the start is taken for its server.
+A process is marked if it or an ancestor has a variable. The reaper of the `start` has it, and
+stays their ancestor. But the `start` may ask another daemon to run the server, as in a container.
+So to find none proves nothing. A program counts as gone only if marked processes were seen to use
+a volume of the list, and have ended. They may only be its helpers, so an unmarked user that has
+appeared during the start is taken for its server.
 
 All are noted in `RUN/services/`, for the next daemon.
 """
@@ -67,7 +68,7 @@ class Offspring:
     def look(self) -> Presence:
         """Return whether the processes still run, and note those that use a volume."""
         processes = _processes()
-        marked = set(filter(self._is_marked, processes))
+        marked = self._marked_among(processes)
         from_ticks = self._from_ticks
         if marked and from_ticks == math.inf:  # an earlier daemon has run the `start`
             from_ticks = min(each.started_ticks for each in marked)
@@ -107,7 +108,7 @@ class Offspring:
         """Return whether a marked process exists, or another that was noted still uses a volume."""
         noted = self._load()
         # Note them, because the mark is another after a rename of the volume.
-        marked = {_Use(each, 0, is_marked=True) for each in filter(self._is_marked, _processes())}
+        marked = {_Use(each, 0, is_marked=True) for each in self._marked_among(_processes())}
         if marked - noted:
             self._save(noted | marked)
         return any(e.process.alive if e.is_marked else _lasts(e) for e in noted | marked)
@@ -116,7 +117,18 @@ class Offspring:
         with contextlib.suppress(OSError):
             self._path.unlink()
 
-    def _is_marked(self, process: ProcessId) -> bool:
+    def _marked_among(self, processes: set[ProcessId]) -> set[ProcessId]:
+        marked = found = set(filter(self._has_variable, processes))
+        if not marked:
+            return marked
+        parent_pids = {each: _parent_pid(each) for each in processes}
+        while found:
+            pids = {each.pid for each in found}
+            found = {each for each in processes - marked if parent_pids[each] in pids}
+            marked = marked | found
+        return marked
+
+    def _has_variable(self, process: ProcessId) -> bool:
         try:
             environment = Path(f"/proc/{process.pid}/environ").read_bytes()
         except OSError:
@@ -169,13 +181,16 @@ def _lasts(use: _Use) -> bool:
 
 def _is_worker_of_older(use: _Use, ticks: float) -> bool:
     """Return whether its parent uses the volume too, and is older than that time."""
-    fields = read_attribute(f"/proc/{use.process.pid}/stat").rpartition(")")[2].split()
-    if not fields:
-        return False
-    parent = ProcessId.of(int(fields[1]))
+    parent = ProcessId.of(_parent_pid(use.process))
     # Init adopts every daemon, and may hold a file for a unit.
     is_older = parent.pid != 1 and parent.started_ticks < ticks
     return is_older and _lasts(use._replace(process=parent))
+
+
+def _parent_pid(process: ProcessId) -> int:
+    """Return 0 for a process that has ended."""
+    fields = read_attribute(f"/proc/{process.pid}/stat").rpartition(")")[2].split()
+    return int(fields[1]) if fields else 0
 
 
 def _processes() -> set[ProcessId]:
