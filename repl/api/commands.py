@@ -460,7 +460,8 @@ class SnapshotList(
     Command,
     verb="snapshots",
     route="GET /v1/volumes/NAME/snapshots",
-    result="volume node summary snapshots bookmarks deleted unwritten_since read_on",
+    result="volume node summary snapshots bookmarks deleted unwritten_since read_on "
+    "replaceable_bytes",
     timeout_s=30,
 ):
     """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry).
@@ -468,7 +469,8 @@ class SnapshotList(
     `bookmarks` has the snapshot's id for each name that `qemu:dirty-bitmap:` takes on this node.
     `deleted` has the ids of those that were lately deleted on purpose. `read_on` has the nodes
     on which a client reads one. `unwritten_since` is the last restore's bookmark if the volume has
-    surely not changed since, and empty otherwise.
+    surely not changed since, and empty otherwise. `replaceable_bytes` is how much more data this
+    node and each replica in sync with it have the space to save.
     """
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from nbdserver.wire.contexts import BASE_ALLOCATION
 
 OUT_OF_SYNC_PREFIX = "x-repl:out-of-sync:"
+#: Of a snapshot: the blocks for which the replica has no valid digest at present.
+NO_DIGEST = "x-repl:no-digest"
 #: QEMU's name, which backup tools know.
 DIRTY_BITMAP_PREFIX = "qemu:dirty-bitmap:"
 
@@ -18,4 +20,4 @@ def contexts_of(peers: Iterable[str]) -> tuple[str, ...]:
 
 def contexts_of_snapshot(older: Iterable[str]) -> tuple[str, ...]:
     """Return the contexts of a snapshot that knows its changes since these older ones."""
-    return (BASE_ALLOCATION, *(DIRTY_BITMAP_PREFIX + name for name in older))
+    return (BASE_ALLOCATION, *(DIRTY_BITMAP_PREFIX + name for name in older), NO_DIGEST)

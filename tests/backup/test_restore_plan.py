@@ -1,9 +1,12 @@
-"""The holes that a restore trims, because another replica may have data in them."""
+"""What a restore writes although it reads equal, because another replica may differ there."""
+
+from unittest import mock
 
 import pytest
 
 from repl.backup.restoring import apply
 from repl.backup.restoring.apply import RestorePlan
+from repl.backup.store.store import no_progress
 from repl.backup.taking.create import create
 from tests.backup.scene import CHUNK_BYTES, Image
 
@@ -43,3 +46,23 @@ def test_a_standby_keeps_the_hole_of_a_chunk_that_the_store_has_under_two_names(
     damaged = Image("ab")
     monkeypatch.setattr(damaged, "data", lambda: [(0, CHUNK_BYTES + 512)])
     assert not list(RestorePlan(store, backup, damaged, base).trusted_holes())
+
+
+def rewrites(plan, image):
+    writer = mock.Mock()
+    plan.rewrite_unchecked(image, writer, no_progress)
+    return [(call.args[0], call.args[1]) for call in writer.rewrite.call_args_list]
+
+
+def test_a_restore_rewrites_only_the_equal_data_that_has_no_digest(store):
+    backup = create(store, Image("abc.")).manifest
+    present = Image("abd.")
+    plan = RestorePlan(store, backup, present, None, unchecked=[(CHUNK_BYTES, 3 * CHUNK_BYTES)])
+    assert rewrites(plan, present) == [(CHUNK_BYTES, CHUNK_BYTES)]
+
+
+def test_a_restore_fetches_an_unchecked_chunk_that_is_healed_after_the_comparison(store):
+    backup = create(store, Image("ab")).manifest
+    plan = RestorePlan(store, backup, Image("ab"), None, unchecked=[(0, 2 * CHUNK_BYTES)])
+    assert rewrites(plan, Image("ac")) == [(0, CHUNK_BYTES)]
+    assert list(map(bool, plan.needs)) == [False, True]

@@ -50,6 +50,17 @@ def test_nbdcopy_copies_a_read_only_snapshot(export, run_tool, tmp_path):
     assert (tmp_path / "copy").read_bytes() == CONTENT
 
 
+def test_nbdinfo_maps_the_blocks_without_a_digest(pair, run_tool):
+    pair.alpha.ctl_ok("verify", "r0")
+    handle = libnbd.load().NBD()
+    handle.connect_uri(pair.alpha.uri())
+    handle.pwrite(bytes(4096), MIB)
+    handle.shutdown()
+    uri = PairTarget(pair, None).uri(NAME)
+    mapped = json.loads(run_tool("nbdinfo", "--map=x-repl:no-digest", "--json", uri))
+    assert [(each["offset"], each["length"]) for each in mapped if each["type"]] == [(MIB, 4096)]
+
+
 def test_both_clients_map_the_changes_since_an_older_snapshot(export, run_tool):
     mapped = json.loads(run_tool("nbdinfo", f"--map={CHANGES}", "--json", export.uri(NAME)))
     assert [(each["offset"], each["length"]) for each in mapped if each["type"]] == [(4 * MIB, MIB)]

@@ -64,6 +64,13 @@ def changed_extents(
     )
 
 
+def extents_without_digests(
+    address: str, export: str, size_bytes: int, connect: Connect | None = None
+) -> Generator[tuple[int, int], None, None]:
+    """Yield each range of a snapshot whose reads may be unchecked, as `data_extents` does."""
+    return _extents(address, export, size_bytes, "x-repl:no-digest", _STATE_DIRTY, 0, connect)
+
+
 def _extents(
     address: str,
     export: str,

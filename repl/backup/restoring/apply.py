@@ -1,6 +1,10 @@
 """Give a volume the data of a backup, by writing only the chunks that differ.
 
 The daemon keeps clients out meanwhile, and undoes all writes if this process ends early.
+
+Damage, such as a lost write, may have left just the backup's content on the primary, while another
+replica has newer data. So a chunk that reads equal stays only if the primary's digests vouch for
+that read. Any other is written again, or compared among the replicas if no snapshot space is left.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ from repl.api.commands import (
     VerifyShow,
     VerifyStart,
 )
+from repl.api.replicas import are_all_in_sync
 from repl.api.schema import StandbyStatus, VerifyRunStatus, VerifyStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.client.connect import Connect, NoConnection, dial, exactly
@@ -42,7 +47,7 @@ from repl.backup.store.manifest import Manifest
 from repl.backup.store.names import DIGEST_BYTES, ZEROES
 from repl.backup.store.store import Damaged, Progress, Store, no_progress
 from repl.backup.taking.create import Ranges, Source
-from repl.backup.taking.snapshot import POLL_PAUSE_S, connect, listed_damage
+from repl.backup.taking.snapshot import POLL_PAUSE_S, SnapshotSource, connect, listed_damage
 from repl.messages.errors import Refused, ReplError
 from repl.messages.steps import Advice, Step
 from repl.system.images import filled
@@ -55,12 +60,14 @@ REPLY_S: Final = 600.0
 HANDSHAKE_S: Final = 10.0
 #: The length of a request has 32 bits.
 TRIM_BYTES_MAX: Final = 1 << 30
-#: Below this share of data with digests, more is lacking than that of the latest writes.
-COVERED_SHARE_MIN: Final = 0.5
+#: Equal data may take this share of the spare snapshot space. A full one costs older snapshots.
+REWRITE_SHARE: Final = 0.5
 #: The refusals of `RestoreWrite` that come before the volume depends on its undo snapshot.
 _REFUSED_UNMARKED: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 #: What a chunk needs: nothing, a write over zeroes, or a write over other data.
 _EQUAL, _BLANK, _OTHER = range(3)
+#: What a read that no digest vouches for has found, if the plan relies on it.
+_UNCHECKED_ZEROES, _UNCHECKED_DATA = 1, 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +104,7 @@ def apply(
     keeps_undo: bool = False,
     only_blank: bool = False,
     require_wanted: Callable[[], None] = lambda: None,
+    warn: Callable[[str], None] = lambda _warning: None,
 ) -> Applied:
     """Restore a backup that is no larger than the volume. The rest is zeroed. Raises ReplError.
 
@@ -113,15 +121,16 @@ def apply(
     try:
         with contextlib.closing(Writer(target.address, begun["export"])) as writer:
             require_wanted()
-            if (old := connect(client, target.address, volume, undo)) is None:
-                raise NoConnection(f"the snapshot {undo} is gone")
-            with contextlib.closing(old):
-                plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
-            offset, length = plan.trusted_range()
-            if length and not only_blank:
-                _compare_replicas(target, offset, length, comparing)
+            with _reading(target, undo) as old:
+                unchecked = () if only_blank or _is_only_replica(target) else old.unchecked()
+                base = _held(store, before)
+                plan = RestorePlan(store, manifest, old, base, damage, comparing, unchecked)
+            if plan.unchecked_bytes and not _has_room_to_rewrite(target, plan):
+                if not _compare_replicas(target, *plan.unchecked_range(), comparing):
+                    warn(_uncompared(volume))
                 plan.overwrite(_listed_ranges(target))
-            replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
+                plan.trust_unchecked_data()
+            replaced_bytes = plan.replaced_bytes + plan.unchecked_bytes
             # Beside other data, zeroes are data too.
             if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
                 raise has_data(store, volume)
@@ -133,6 +142,9 @@ def apply(
                 raise
             if not only_blank:
                 writer.trim_holes(plan.trusted_holes())
+            if plan.has_unchecked:
+                with _reading(target, undo) as old:
+                    plan.rewrite_unchecked(old, writer, writing)
             plan.carry_out(writer, writing)
             name = manifest.id
             if isinstance(store, Salvaging) and store.lost_ranges(manifest):
@@ -158,37 +170,59 @@ def apply(
     return Applied(undo, plan.read_bytes, writer.written_bytes)
 
 
+def _reading(target: Target, undo: str) -> contextlib.closing[SnapshotSource]:
+    if (old := connect(target.client, target.address, target.volume, undo)) is None:
+        raise NoConnection(f"the snapshot {undo} is gone")
+    return contextlib.closing(old)
+
+
+def _is_only_replica(target: Target) -> bool:
+    status = target.client.volume(target.volume)
+    return not (status["peers"] or status.get("move"))
+
+
 def _listed_ranges(target: Target) -> Ranges:
     listed = listed_damage(target.client, target.volume)
     return [(each["offset"], each["length"]) for each in listed]
 
 
-def _compare_replicas(target: Target, offset: int, length: int, progress: Progress) -> None:
-    """Have the differences of a range listed, unless the primary's digests vouch for its reads.
+def _has_room_to_rewrite(target: Target, plan: RestorePlan) -> bool:
+    # A daemon of release 0.5 does not tell.
+    room_bytes: int = target.client.run(SnapshotList(), target.volume).get("replaceable_bytes", 0)
+    return plan.unchecked_bytes <= (room_bytes - plan.replaced_bytes) * REWRITE_SHARE
 
-    Damage, such as a lost write, may have left just the backup's content on the primary.
-    """
+
+def _compare_replicas(target: Target, offset: int, length: int, progress: Progress) -> bool:
+    """Have the differences of a range listed. Return whether all replicas were compared."""
     client, volume = target.client, target.volume
-    status = read_volume(client.volume(volume))
-    if "digests" not in status or not status["peers"] or not is_in_sync(status):
-        return
-    if status["digests"] is not None and status["digests"]["covered_share"] >= COVERED_SHARE_MIN:
-        return
-    if _running_verify(target) is not None:
-        return  # its rate limit may make it last for days
+    run = _last_verify(target)
+    # The rate limit of another verify may make it last for days.
+    if not is_in_sync(read_volume(client.volume(volume))) or (run and run["state"] == "running"):
+        return False
     try:
         client.run(VerifyStart(offset=offset, length=length), volume)
     except Refused:
-        return  # the peer has just left, or another verify has just begun
-    while (run := _running_verify(target)) and is_in_sync(read_volume(client.volume(volume))):
+        return False  # the peer has just left, or another verify has just begun
+    while (run := _last_verify(target)) and run["state"] == "running":
+        if not is_in_sync(read_volume(client.volume(volume))):
+            return False
         progress(run["done_bytes"], run["done_bytes"] + run["remaining_bytes"])
         time.sleep(POLL_PAUSE_S)
+    is_finished = run is not None and run["state"] == "finished"
+    return is_finished and are_all_in_sync(read_volume(client.volume(volume)))
 
 
-def _running_verify(target: Target) -> VerifyRunStatus | None:
+def _last_verify(target: Target) -> VerifyRunStatus | None:
     shown = target.client.run(VerifyShow(), target.volume)["verify"]
-    run = conform(VerifyStatus, shown)["run"]
-    return run if run is not None and run["state"] == "running" else None
+    return conform(VerifyStatus, shown)["run"]
+
+
+def _uncompared(volume: str) -> str:
+    return (
+        f"data of {volume} that has no digests was compared with the backup, but not with every "
+        f"replica. Once all are in sync, run `replctl verify {volume}` without --heal, and repair "
+        "each difference from this node"
+    )
 
 
 def has_data(store: Store, volume: str) -> Refused:
@@ -239,6 +273,7 @@ class RestorePlan:
     """What each chunk of the volume needs in order to equal the backup.
 
     `damage` is written in any case, because one replica may read well while the other does not.
+    `unchecked` has no digests. It is taken before the reads, which a later digest does not check.
     """
 
     def __init__(
@@ -249,12 +284,15 @@ class RestorePlan:
         base: Manifest | None,
         damage: Ranges = (),
         progress: Progress = no_progress,
+        unchecked: Ranges = (),
     ) -> None:
         self._store = store
         self._manifest = manifest
         self._old = old
         self._size_bytes = size_bytes = old.describe().size_bytes
         assert manifest.size_bytes <= size_bytes
+        self._lacks_digest = store.flags(size_bytes, unchecked)
+        self._unchecked = bytearray(len(self._lacks_digest))
         #: The start and the end of each range that has data. A volume may have millions.
         self._edges = array("Q")
         for start, length in old.data():
@@ -282,6 +320,7 @@ class RestorePlan:
         for start, length in damage:
             first, end = start // store.chunk_bytes, store.count_chunks(start + length)
             self.needs[first:end] = bytes([_OTHER]) * len(self.needs[first:end])
+            self._unchecked[first:end] = bytes(len(self.needs[first:end]))
 
     def _compare_page(self, number: int, base_name: bytes) -> None:
         store, name = self._store, self._manifest.page(number)
@@ -298,7 +337,9 @@ class RestorePlan:
             held, self._changed[first:end] = store.page(ZEROES), b"\1" * (end - first)
         wanted = store.page(name)
         unknown = [at for at in range(first, end) if self._changed[at] and self._data[at]]
-        digests = dict(zip(unknown, store.map(self._digest, self._read(unknown)), strict=True))
+        self.read_bytes += sum(map(self._length_of, unknown))
+        read = (self._read(self._old, at) for at in unknown)
+        digests = dict(zip(unknown, store.map(self._digest, read), strict=True))
         for at in range(first, end):
             found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
             self.meets_data |= found != ZEROES
@@ -306,19 +347,20 @@ class RestorePlan:
             self._in_doubt[at] |= self._changed[at] or held[at - first][:DIGEST_BYTES] != digest
             if found[:DIGEST_BYTES] != digest:
                 self.needs[at] = _BLANK if found == ZEROES else _OTHER
+            if at in digests and self._lacks_digest[at] and self.needs[at] != _OTHER:
+                self._unchecked[at] = _UNCHECKED_ZEROES if found == ZEROES else _UNCHECKED_DATA
 
-    def _read(self, numbers: list[int]) -> Iterator[bytes | None]:
+    def _length_of(self, number: int) -> int:
+        return min(self._store.chunk_bytes, self._size_bytes - number * self._store.chunk_bytes)
+
+    def _read(self, old: Source, number: int) -> bytes | None:
         chunk_bytes = self._store.chunk_bytes
-        for number in numbers:
-            offset = number * chunk_bytes
-            length = min(chunk_bytes, self._size_bytes - offset)
-            self.read_bytes += length
-            try:
-                data = self._old.read(offset, length)
-            except ReplError:
-                yield None  # such as a bad sector, which the write replaces
-            else:
-                yield None if self._fills_hole(offset, data) else data.ljust(chunk_bytes, b"\0")
+        offset = number * chunk_bytes
+        try:
+            data = old.read(offset, self._length_of(number))
+        except ReplError:
+            return None  # such as a bad sector, which the write replaces
+        return None if self._fills_hole(offset, data) else data.ljust(chunk_bytes, b"\0")
 
     def _fills_hole(self, offset: int, data: bytes) -> bool:
         """Return whether a heal has put data into a hole since. The hole's trim would erase it."""
@@ -337,18 +379,60 @@ class RestorePlan:
             return b""
         return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
 
-    def trusted_range(self) -> tuple[int, int]:
-        """Return the start and the length of a range around all that was read and is to stay."""
-        flags = zip(self._changed, self._data, self.needs, strict=True)
-        trusted = bytes(
-            is_changed and is_data and need != _OTHER for is_changed, is_data, need in flags
-        )
-        if 1 not in trusted:
-            return 0, 0
+    @property
+    def replaced_bytes(self) -> int:
+        """How much data `carry_out` replaces."""
+        return self.needs.count(_OTHER) * self._store.chunk_bytes
+
+    @property
+    def has_unchecked(self) -> bool:
+        """Whether `rewrite_unchecked` has anything to do."""
+        return any(self._unchecked)
+
+    @property
+    def unchecked_bytes(self) -> int:
+        """How much data `rewrite_unchecked` replaces. A snapshot needs no space for zeroes."""
+        return self._unchecked.count(_UNCHECKED_DATA) * self._store.chunk_bytes
+
+    def unchecked_range(self) -> tuple[int, int]:
+        """Return the start and the length of a range around those bytes."""
+        first = self._unchecked.index(_UNCHECKED_DATA)
+        last = self._unchecked.rindex(_UNCHECKED_DATA)
         chunk_bytes = self._store.chunk_bytes
-        start = trusted.index(1) * chunk_bytes
-        end = min((trusted.rindex(1) + 1) * chunk_bytes, self._size_bytes)
-        return start, end - start
+        return first * chunk_bytes, (last - first) * chunk_bytes + self._length_of(last)
+
+    def trust_unchecked_data(self) -> None:
+        """Let `rewrite_unchecked` leave those bytes as they are."""
+        self._unchecked = self._unchecked.replace(bytes([_UNCHECKED_DATA]), b"\0")
+
+    def rewrite_unchecked(self, old: Source, writer: Writer, progress: Progress) -> None:
+        """Give every replica what the unchecked reads have found. Call it before `carry_out`.
+
+        The data comes from the volume, so it needs neither a download nor an intact store.
+        """
+        chunk_bytes = self._store.chunk_bytes
+        total = len(self._unchecked) - self._unchecked.count(0)
+        for done, (number, name) in enumerate(self._names_of(self._unchecked), 1):
+            offset = number * chunk_bytes
+            length = self._length_of(number)
+            if self._unchecked[number] == _UNCHECKED_ZEROES:
+                writer.rewrite(offset, length, None)
+            elif (data := self._read(old, number)) and self._digest(data) == name[:DIGEST_BYTES]:
+                for start, end in self._data_in(offset, offset + length):
+                    part = memoryview(data)[start - offset : end - offset]
+                    writer.rewrite(start, len(part), part)
+            else:
+                self.needs[number] = _OTHER  # a heal has changed it since
+            progress(done * chunk_bytes, total * chunk_bytes)
+        writer.drain()  # later writes may lie in the zeroes
+
+    def _data_in(self, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the start and the end of each part of a range that is no hole."""
+        edges = self._edges
+        index = bisect_right(edges, start) // 2 * 2
+        while index < len(edges) and edges[index] < end:
+            yield max(edges[index], start), min(edges[index + 1], end)
+            index += 2
 
     def trusted_holes(self) -> Iterator[tuple[int, int]]:
         """Yield the holes that the comparison has taken for zeroes, and that no write may reach.
@@ -377,7 +461,7 @@ class RestorePlan:
         def fetch(place: tuple[int, bytes]) -> tuple[int, bytes | None]:
             return place[0], None if place[1] == ZEROES else store.chunk(place[1])
 
-        for done, (number, data) in enumerate(store.map(fetch, self._differing()), 1):
+        for done, (number, data) in enumerate(store.map(fetch, self._names_of(self.needs)), 1):
             offset = number * store.chunk_bytes
             length = min(store.chunk_bytes, self._size_bytes - offset)
             if data is None:
@@ -391,14 +475,15 @@ class RestorePlan:
             progress(done * store.chunk_bytes, total * store.chunk_bytes)
         writer.drain()
 
-    def _differing(self) -> Iterator[tuple[int, bytes]]:
+    def _names_of(self, flags: bytearray) -> Iterator[tuple[int, bytes]]:
+        """Yield the number of each flagged chunk, and its name in the backup."""
         store = self._store
         for number in range(store.count_pages(self._size_bytes)):
             first = number * store.page_names
-            needs = self.needs[first : first + store.page_names]
-            if any(needs):
+            part = flags[first : first + store.page_names]
+            if any(part):
                 page = store.page(self._manifest.page(number))
-                yield from ((first + at, page[at]) for at, need in enumerate(needs) if need)
+                yield from ((first + at, page[at]) for at, flag in enumerate(part) if flag)
 
 
 class Writer:
@@ -414,6 +499,10 @@ class Writer:
         """Write `data`, or zeroes without it."""
         self._request(offset, length, data)
         self.written_bytes += length
+
+    def rewrite(self, offset: int, length: int, data: memoryview | None) -> None:
+        """Like `send`, for what the primary has already. It does not count as written."""
+        self._request(offset, length, data)
 
     def trim_holes(self, holes: Ranges) -> None:
         """Zero these holes of the primary on every replica. They do not count as written."""

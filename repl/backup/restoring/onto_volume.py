@@ -87,6 +87,7 @@ def apply_onto(
         observer.running(f"{target.volume}: compared") as comparing,
         observer.running(f"{target.volume}: written") as writing,
     ):
+        options["warn"] = observer.warn
         done = apply(store, manifest, target, before, after, comparing, writing, **options)
     tidy(
         target, after, (done.undo, *map(snapshot_name, (manifest.id, SALVAGED_STEM + manifest.id)))

@@ -17,7 +17,7 @@ from repl.api.standby import RESTORED_STEM, snapshot_name
 from repl.api.status import read_volume
 from repl.attach.client.connect import Connect, NoConnection
 from repl.attach.client.export_image import ExportImage
-from repl.attach.client.extents import changed_extents, data_extents
+from repl.attach.client.extents import changed_extents, data_extents, extents_without_digests
 from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.history.twins import SNAPSHOT_STEM
 from repl.backup.store.manifest import ID_PATTERN, Manifest, new_id
@@ -116,6 +116,11 @@ class SnapshotSource:
 
     def data(self) -> Ranges:
         return data_extents(self._address, self._export, self._new.size_bytes, self._dial)
+
+    def unchecked(self) -> Ranges:
+        """Return the ranges that the replica has no digests for."""
+        size_bytes = self._new.size_bytes
+        return extents_without_digests(self._address, self._export, size_bytes, self._dial)
 
     def changes_since(self, older: Manifest) -> Ranges | None:
         # NBD knows a bookmark only by its name, which a later snapshot may have taken.

@@ -255,15 +255,24 @@ class Rollback:
         volume.emit("ROLLBACK_STARTED", name=snapshot.name, undo=undo_name)
         yield from self._restore(snapshot.id, undo_name)
 
-    def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
-        """Return a refusal if a replica in sync has no usable copy, or no room for what changes."""
-        volume, keeper, exchange = self._volume, self._keeper, self._exchange
+    @property
+    def replaceable_bytes(self) -> int:
+        """How much of the present data each replica in sync has room to keep."""
+        return int(max(0, min(self._rooms().values())) / _OVERHEAD)
+
+    def _rooms(self) -> dict[str, int]:
+        volume, keeper = self._volume, self._keeper
         rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
         for peer in volume.named():
             if peer.is_established:
-                rooms[peer.name] = exchange.room_bytes_of(peer)
+                rooms[peer.name] = self._exchange.room_bytes_of(peer)
+        return rooms
+
+    def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
+        """Return a refusal if a replica in sync has no usable copy, or no room for what changes."""
+        volume, exchange = self._volume, self._exchange
         needed_bytes = int(changed_bytes * _OVERHEAD)
-        for node, room_bytes in rooms.items():
+        for node, room_bytes in self._rooms().items():
             if node not in exchange.holders(snapshot.id):
                 cause = volume.reason("member-lacks-target", name=snapshot.name, lacking=node)
                 if node == volume.node:

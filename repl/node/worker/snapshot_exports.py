@@ -33,7 +33,7 @@ from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area
 from repl.disk.replica.snapshots.checking import Checker, Contradicted, Patch
 from repl.node.clock import volume_now_s
-from repl.node.contexts import DIRTY_BITMAP_PREFIX
+from repl.node.contexts import DIRTY_BITMAP_PREFIX, NO_DIGEST
 from repl.node.worker.datapath.loop import DataPath
 
 STATE_DIRTY: Final = 1
@@ -122,7 +122,8 @@ class SnapshotExport:
         for request in requests:
             if isinstance(request, StatusRequest):
                 done = partial(self._on_statuses, connection, request)
-                threads.run(self._statuses, request, done=done)
+                bare = self._without_digests(request)
+                threads.run(self._statuses, request, bare, done=done)
             elif request.command == NBD_CMD_READ:
                 self._read(connection, request, None)
             else:
@@ -210,7 +211,15 @@ class SnapshotExport:
             connection.reply(request, 0, result)
         connection.send_replies()
 
-    def _statuses(self, request: StatusRequest) -> dict[int, Extents]:
+    def _without_digests(self, request: StatusRequest) -> list[tuple[int, int]]:
+        """Return the extents of `NO_DIGEST`. No other thread may look at the coverage."""
+        coverage = self._exports.engine.volume.coverage
+        if NO_DIGEST not in request.contexts.values() or not coverage.is_on:
+            return [(request.length, STATE_DIRTY)]
+        extents = islice(coverage.uncovered.extents(request.offset, request.length), EXTENTS_MAX)
+        return [(size, STATE_DIRTY if is_uncovered else 0) for size, is_uncovered in extents]
+
+    def _statuses(self, request: StatusRequest, bare: list[tuple[int, int]]) -> dict[int, Extents]:
         count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
         offset, length = request.offset, request.length
         statuses: dict[int, Extents] = {}
@@ -218,6 +227,8 @@ class SnapshotExport:
             if name == BASE_ALLOCATION:
                 parts = reading.holes(self._area, self.snapshot.id, offset, length)
                 found = [(size, HOLE if is_hole else 0) for size, is_hole in parts]
+            elif name == NO_DIGEST:
+                found = bare
             else:
                 found = self._dirty(name.removeprefix(DIRTY_BITMAP_PREFIX), offset, length)
             statuses[context] = found[:count_max]

@@ -35,6 +35,7 @@ from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F4
 from tests.support.daemon import MIB, wait_for
 
 slow = pytest.mark.slow
+LITTLE_SPACE = 'snapshot_size = "8M"'
 
 
 def set_read_check(pair, mode):
@@ -229,21 +230,77 @@ def test_a_restore_keeps_a_hole_that_is_healed_while_it_compares(small_pair, mon
     assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
+def lose_a_write_after_a_backup(pair, former):
+    """Leave the backup's content on alpha, and newer data on beta. Return a restore's arguments."""
+    write(pair.alpha, UNSAMPLED, former)
+    store = new_store(pair)
+    made = backup(pair.alpha, "create", "r0", *store)
+    write(pair.alpha, UNSAMPLED, block_at(BLOCK))
+    if pair.alpha.volumes == (WITHOUT_DIGESTS,):
+        verify(pair.alpha)  # which gives beta a digest of the newer data
+    damage(pair.alpha, UNSAMPLED, former)
+    return "restore", *store, made["id"], "--volume=r0", "--confirm=r0"
+
+
 @slow
 @default_cache_only
 @pytest.mark.parametrize("former", [bytes(BLOCK), block_at(0)], ids=["zeroes", "data"])
 def test_a_heal_does_not_undo_a_restore_where_the_disk_has_lost_a_write(small_pair, former):
     alpha = small_pair.alpha
     start_with_digests_only_on_beta(small_pair)
-    write(alpha, UNSAMPLED, former)
-    store = new_store(small_pair)
-    made = backup(alpha, "create", "r0", *store)
-    write(alpha, UNSAMPLED, block_at(BLOCK))
-    verify(alpha)
-    damage(alpha, UNSAMPLED, former)
-    backup(alpha, "restore", *store, made["id"], "--volume=r0", "--confirm=r0")
+    backup(alpha, *lose_a_write_after_a_backup(small_pair, former))
     alpha.ctl_ok("verify", "r0", "--heal")
     assert read(alpha, UNSAMPLED) == former
+
+
+@slow
+@default_cache_only
+def test_a_restore_replaces_a_write_that_only_an_absent_peer_has_kept(small_pair):
+    alpha = small_pair.alpha
+    start_with_digests_only_on_beta(small_pair)
+    restore = lose_a_write_after_a_backup(small_pair, block_at(0))
+    wait_cold(*small_pair.nodes)
+    lose_beta(small_pair)
+    backup(alpha, *restore)
+    small_pair.beta.start()
+    small_pair.wait_in_sync()
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == block_at(0)
+
+
+@slow
+@default_cache_only
+def test_a_switch_does_not_undo_a_restore_where_the_disk_has_lost_the_latest_write(small_pair):
+    start_covered(small_pair)
+    backup(small_pair.alpha, *lose_a_write_after_a_backup(small_pair, block_at(0)))
+    switch(small_pair, small_pair.beta)
+    assert read(small_pair.beta, UNSAMPLED) == block_at(0)
+
+
+def start_with_little_snapshot_space(pair):
+    start_with_digests_only_on_beta(pair)
+    restore = lose_a_write_after_a_backup(pair, block_at(0))
+    pair.alpha.volumes = (replace(WITHOUT_DIGESTS, options=("digests = false", LITTLE_SPACE)),)
+    pair.alpha.write_config()
+    pair.alpha.ctl_ok("config", "reload")
+    return restore
+
+
+@slow
+@default_cache_only
+def test_a_restore_without_space_to_write_equal_data_compares_the_replicas(small_pair):
+    backup(small_pair.alpha, *start_with_little_snapshot_space(small_pair))
+    assert block_of(small_pair.beta, UNSAMPLED) == block_at(0)
+
+
+@slow
+@default_cache_only
+def test_a_restore_warns_if_it_can_neither_write_equal_data_nor_compare_it(small_pair):
+    restore = start_with_little_snapshot_space(small_pair)
+    lose_beta(small_pair)
+    assert "not with every replica" in " ".join(
+        small_pair.alpha.ctl("backup", *restore).stderr.split()
+    )
 
 
 @slow

@@ -174,6 +174,7 @@ class NamedReplica(Replica):
             "deleted": [],
             "unwritten_since": restored[-1].name if is_unwritten else "",
             "read_on": [],
+            "replaceable_bytes": 1 << 40,
         }
 
     def _require_primary(self, *, is_here):
