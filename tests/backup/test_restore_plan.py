@@ -51,18 +51,25 @@ def test_a_standby_keeps_the_hole_of_a_chunk_that_the_store_has_under_two_names(
 def rewrites(plan, image):
     writer = mock.Mock()
     plan.rewrite_unchecked(image, writer, no_progress)
-    return [(call.args[0], call.args[1]) for call in writer.rewrite.call_args_list]
+    return [(name, args[0] // CHUNK_BYTES) for name, args, _ in writer.method_calls if args]
 
 
 def test_a_restore_rewrites_only_the_equal_data_that_has_no_digest(store):
     backup = create(store, Image("abc.")).manifest
     present = Image("abd.")
     plan = RestorePlan(store, backup, present, None, unchecked=[(CHUNK_BYTES, 3 * CHUNK_BYTES)])
-    assert rewrites(plan, present) == [(CHUNK_BYTES, CHUNK_BYTES)]
+    assert rewrites(plan, present) == [("rewrite", 1)]
 
 
 def test_a_restore_fetches_an_unchecked_chunk_that_is_healed_after_the_comparison(store):
     backup = create(store, Image("ab")).manifest
     plan = RestorePlan(store, backup, Image("ab"), None, unchecked=[(0, 2 * CHUNK_BYTES)])
-    assert rewrites(plan, Image("ac")) == [(0, CHUNK_BYTES)]
-    assert list(map(bool, plan.needs)) == [False, True]
+    assert rewrites(plan, Image("ac")) == [("rewrite", 0), ("send", 1)]
+
+
+def test_a_restore_trims_stored_zeroes_that_have_no_digest(store, monkeypatch):
+    backup = create(store, Image("a.b.")).manifest
+    present = Image("a...")
+    monkeypatch.setattr(present, "data", lambda: [(0, 4 * CHUNK_BYTES)])
+    plan = RestorePlan(store, backup, present, None, unchecked=[(0, 3 * CHUNK_BYTES)])
+    assert [offset // CHUNK_BYTES for offset, _ in plan.unchecked_zeroes()] == [1, 2]

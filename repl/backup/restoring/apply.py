@@ -15,7 +15,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, compress, count
 from typing import Any, Final, Protocol
 
 from nbdserver.protocol import (
@@ -66,8 +66,6 @@ REWRITE_SHARE: Final = 0.5
 _REFUSED_UNMARKED: Final = ("SNAPSHOT_FAILED", "SNAPSHOT_NOT_HELD")
 #: What a chunk needs: nothing, a write over zeroes, or a write over other data.
 _EQUAL, _BLANK, _OTHER = range(3)
-#: What a read that no digest vouches for has found, if the plan relies on it.
-_UNCHECKED_ZEROES, _UNCHECKED_DATA = 1, 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +127,7 @@ def apply(
                 if not _compare_replicas(target, *plan.unchecked_range(), comparing):
                     warn(_uncompared(volume))
                 plan.overwrite(_listed_ranges(target))
-                plan.trust_unchecked_data()
+                plan.trust_unchecked()
             replaced_bytes = plan.replaced_bytes + plan.unchecked_bytes
             # Beside other data, zeroes are data too.
             if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
@@ -141,11 +139,12 @@ def apply(
                 is_marked = refusal.code not in _REFUSED_UNMARKED
                 raise
             if not only_blank:
-                writer.trim_holes(plan.trusted_holes())
-            if plan.has_unchecked:
+                writer.trim_holes(chain(plan.trusted_holes(), plan.unchecked_zeroes()))
+            plan.carry_out(writer, writing)
+            # Last, because the rollback after a failed download would spread the primary's damage.
+            if plan.unchecked_bytes:
                 with _reading(target, undo) as old:
                     plan.rewrite_unchecked(old, writer, writing)
-            plan.carry_out(writer, writing)
             name = manifest.id
             if isinstance(store, Salvaging) and store.lost_ranges(manifest):
                 name = standby_text.SALVAGED_STEM + name  # so it is the base of no backup
@@ -292,6 +291,8 @@ class RestorePlan:
         self._size_bytes = size_bytes = old.describe().size_bytes
         assert manifest.size_bytes <= size_bytes
         self._lacks_digest = store.flags(size_bytes, unchecked)
+        #: The chunks without digests that have read as zeroes, and the others that read equal.
+        self._unchecked_zeroes = bytearray(len(self._lacks_digest))
         self._unchecked = bytearray(len(self._lacks_digest))
         #: The start and the end of each range that has data. A volume may have millions.
         self._edges = array("Q")
@@ -347,8 +348,9 @@ class RestorePlan:
             self._in_doubt[at] |= self._changed[at] or held[at - first][:DIGEST_BYTES] != digest
             if found[:DIGEST_BYTES] != digest:
                 self.needs[at] = _BLANK if found == ZEROES else _OTHER
-            if at in digests and self._lacks_digest[at] and self.needs[at] != _OTHER:
-                self._unchecked[at] = _UNCHECKED_ZEROES if found == ZEROES else _UNCHECKED_DATA
+            if at in digests and self._lacks_digest[at]:
+                self._unchecked_zeroes[at] = found == ZEROES
+                self._unchecked[at] = found != ZEROES and self.needs[at] == _EQUAL
 
     def _length_of(self, number: int) -> int:
         return min(self._store.chunk_bytes, self._size_bytes - number * self._store.chunk_bytes)
@@ -385,46 +387,45 @@ class RestorePlan:
         return self.needs.count(_OTHER) * self._store.chunk_bytes
 
     @property
-    def has_unchecked(self) -> bool:
-        """Whether `rewrite_unchecked` has anything to do."""
-        return any(self._unchecked)
-
-    @property
     def unchecked_bytes(self) -> int:
-        """How much data `rewrite_unchecked` replaces. A snapshot needs no space for zeroes."""
-        return self._unchecked.count(_UNCHECKED_DATA) * self._store.chunk_bytes
+        """How much data `rewrite_unchecked` replaces."""
+        return self._unchecked.count(1) * self._store.chunk_bytes
 
     def unchecked_range(self) -> tuple[int, int]:
         """Return the start and the length of a range around those bytes."""
-        first = self._unchecked.index(_UNCHECKED_DATA)
-        last = self._unchecked.rindex(_UNCHECKED_DATA)
+        first = self._unchecked.index(1)
+        last = self._unchecked.rindex(1)
         chunk_bytes = self._store.chunk_bytes
         return first * chunk_bytes, (last - first) * chunk_bytes + self._length_of(last)
 
-    def trust_unchecked_data(self) -> None:
-        """Let `rewrite_unchecked` leave those bytes as they are."""
-        self._unchecked = self._unchecked.replace(bytes([_UNCHECKED_DATA]), b"\0")
+    def trust_unchecked(self) -> None:
+        """Leave those bytes as they are."""
+        self._unchecked = bytearray(len(self._unchecked))
+
+    def unchecked_zeroes(self) -> Iterator[tuple[int, int]]:
+        """Yield the chunks that are trusted like holes. A snapshot needs no space for zeroes."""
+        for number in compress(count(), self._unchecked_zeroes):
+            yield number * self._store.chunk_bytes, self._length_of(number)
 
     def rewrite_unchecked(self, old: Source, writer: Writer, progress: Progress) -> None:
-        """Give every replica what the unchecked reads have found. Call it before `carry_out`.
+        """Give every replica the equal data that has no digests, and wait for the replies.
 
-        The data comes from the volume, so it needs neither a download nor an intact store.
+        It comes from the volume, so it needs neither a download nor an intact store.
         """
-        chunk_bytes = self._store.chunk_bytes
-        total = len(self._unchecked) - self._unchecked.count(0)
+        store = self._store
+        total_bytes = self.unchecked_bytes
         for done, (number, name) in enumerate(self._names_of(self._unchecked), 1):
-            offset = number * chunk_bytes
+            offset = number * store.chunk_bytes
             length = self._length_of(number)
-            if self._unchecked[number] == _UNCHECKED_ZEROES:
-                writer.rewrite(offset, length, None)
-            elif (data := self._read(old, number)) and self._digest(data) == name[:DIGEST_BYTES]:
+            data = self._read(old, number)
+            if data is not None and self._digest(data) == name[:DIGEST_BYTES]:
                 for start, end in self._data_in(offset, offset + length):
                     part = memoryview(data)[start - offset : end - offset]
                     writer.rewrite(start, len(part), part)
-            else:
-                self.needs[number] = _OTHER  # a heal has changed it since
-            progress(done * chunk_bytes, total * chunk_bytes)
-        writer.drain()  # later writes may lie in the zeroes
+            else:  # a heal may have changed it since
+                writer.send(offset, length, memoryview(store.chunk(name))[:length])
+            progress(done * store.chunk_bytes, total_bytes)
+        writer.drain()
 
     def _data_in(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the start and the end of each part of a range that is no hole."""
