@@ -574,7 +574,11 @@ class HolderThaw(
 
 
 class SnapshotExport(
-    Command, verb="snapshot-export", route="", result="id size_bytes older doubted suspect"
+    Command,
+    verb="snapshot-export",
+    route="",
+    result="id size_bytes older doubted suspect",
+    timeout_s=15,
 ):
     """Describe a snapshot that this node can serve."""
 

@@ -4,8 +4,8 @@ The restore-mark rule: a restore writes only while a stored generation names a s
 to. Only its end removes that mark. So whatever interrupts it, the rollback rule brings the old data
 back before a client is served.
 
-The bookmark rule: an ordinary volume gets the snapshot of its restored data only once no member has
-that mark. Its bookmark counts as proof of the restore, and would outlast the rollback.
+The bookmark rule: a volume gets the snapshot of its restored data only once no member has that
+mark. Its bookmark counts as proof of the restore, and would outlast the rollback.
 
 The standby rule: while the current generation has `standby`, no client is served from the backing,
 and only a restore that knows this very text may change it.
@@ -164,13 +164,10 @@ class Restore:
     def _finish(self, name: str, standby: str) -> Steps:
         volume = self._volume
         yield lambda: not self._writes.pending
-        if standby:  # its clients read that snapshot as soon as the text names it
-            yield from self._take_restored(name)
         yield from self._rollback.renew(0, standby)
         volume.emit("RESTORE_FINISHED", name=name)
         yield self._rollback.flush()
-        if not standby:
-            yield from self._take_restored(name)
+        yield from self._take_restored(name)
         self._end(granted())
 
     def _take_restored(self, name: str) -> Steps:

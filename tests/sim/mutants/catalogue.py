@@ -1543,8 +1543,8 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "prove-a-restore-that-may-still-be-undone",
         "Restore._finish",
-        "if standby:",
-        "if True:",
+        "yield from self._rollback.renew(0, standby)",
+        "yield from self._take_restored(name); yield from self._rollback.renew(0, standby)",
         Rule.ROLLBACK,
         features="restores",
     ),

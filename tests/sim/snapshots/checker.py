@@ -48,7 +48,7 @@ class Checker:
         self._target: dict[str, int] = {}
         #: The snapshots that restores have taken, and that no operator has rolled back to.
         self._undos: set[int] = set()
-        #: The names of the snapshots that prove a restore onto an ordinary volume.
+        #: The names of the snapshots that prove a restore.
         self.proofs: set[str] = set()
         #: Whether a node has stored the mark of a rollback.
         self.has_marked = False

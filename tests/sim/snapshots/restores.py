@@ -118,8 +118,7 @@ class Writer:
         else:
             work.finishing = self._backup
             name = f"r{node.world.next_version()}"
-            if not self._standby:
-                node.world.snapshots.proofs.add(name)
+            node.world.snapshots.proofs.add(name)
             self._ask(actions.FinishRestore(self._restore_id, name, self._standby), self._ended)
 
     def _submit(self, offset: int) -> None:

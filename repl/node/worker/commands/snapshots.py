@@ -47,6 +47,24 @@ async def _settled(call: Call) -> None:
     await retry(attempt, timeout_s=LOADING_S)
 
 
+def _is_served(call: Call, name: str) -> bool:
+    """Return whether the volume is a standby whose clients read the snapshot of that name."""
+    followed = standby.decode(call.volume.snapshots.standby)
+    return followed is not None and name == standby.snapshot_name(followed["backup"])
+
+
+async def _await_served(call: Call, name: str) -> None:
+    """Wait for a standby's new snapshot. An update takes it only after its generation names it."""
+    snapshots = call.volume.snapshots
+
+    async def attempt() -> Verdict | None:
+        found = snapshots.find(name)
+        is_held = found is not None and snapshots.index.find(found.id) is not None
+        return None if is_held or not _is_served(call, name) else refused("VOLUME_BUSY", "")
+
+    await retry(attempt, timeout_s=LOADING_S)
+
+
 @handles(SnapshotList)
 async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     await _settled(call)
@@ -115,6 +133,7 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
             "suspect": False,
         }
     await _settled(call)
+    await _await_served(call, command.name)
     snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
     what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
     if (snapshot := snapshots.find(command.name)) is None:
@@ -164,10 +183,8 @@ async def release(call: Call, command: SnapshotRelease) -> JsonObject:
 
 @handles(SnapshotDelete)
 async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
-    followed = standby.decode(call.volume.snapshots.standby)
-    is_served = followed is not None and command.name == standby.snapshot_name(followed["backup"])
     # An update may replace it.
-    if is_served and not call.volume.snapshots.restore_id:
+    if _is_served(call, command.name) and not call.volume.snapshots.restore_id:
         raise Refused(
             f"Cannot delete {command.name}.",
             f"the standby {call.served.name} is served from it",
