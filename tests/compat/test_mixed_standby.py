@@ -49,3 +49,23 @@ def test_an_undelete_hides_no_activation(nodes):
         delete_and_undelete(alpha, name)
     assert code_of(gamma, *of_standby) == "PEER_TOO_OLD"
     ctl(gamma, *of_db)
+
+
+def test_a_second_copy_is_refused_while_no_node_tells_whether_it_is_of_a_standby(nodes):
+    alpha, _beta, gamma = nodes
+    undelete = retire_on_beta(alpha, "standby")
+    gamma.ctl_ok("volume", "stop", "standby")
+    alpha.stop()
+    assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
+
+
+def test_an_upgrade_of_the_other_nodes_hides_no_activation(nodes):
+    alpha, _beta, gamma = nodes
+    undelete = retire_on_beta(alpha, "standby")
+    ctl(alpha, "backup", "activate", "standby")
+    alpha.stop()
+    alpha.root = gamma.root
+    alpha.start()
+    wait_all_up(nodes.all)
+    wait_healthy(gamma, "standby")
+    assert code_of(gamma, *undelete) == "PEER_TOO_OLD"

@@ -401,12 +401,12 @@ def revive(
     kept: Kept,
     random_id: RandomId,
     *,
-    has_followed: bool = False,
+    is_suspected: bool = False,
 ) -> tuple[VolumeEntry, list[str]]:
     """Return the new volume, and notes on the spared copies and the settings that it does not get.
 
     kept: the chosen copy as its node has reserved it, with its settings.
-    has_followed: a node has answered that one of the copy's `relatives` is or was a standby.
+    is_suspected: `may_have_followed` holds for one of the copy's `relatives`.
     """
     node = choice.chosen.node
     name, replica_id = order.new_name, random_id()
@@ -445,7 +445,7 @@ def revive(
         volume = replace(volume, provenance=replace(choice.provenance, is_second_copy=True))
     family = [each for each in (old, *twins) if each is not None]
     # A copy from before an activation is still a standby.
-    if twins and (has_followed or any(each.standby or each.standby_counter for each in family)):
+    if twins and (is_suspected or any(each.standby or each.standby_counter for each in family)):
         _require_not_following(view, order, node)
     if twins and any(each.standby for each in family):
         cause = f"{twins[0].name} is another copy of the same one"
@@ -465,7 +465,7 @@ def revive(
 def _require_not_following(view: ClusterView, order: Undelete, node: str) -> None:
     """Refuse a standby's second copy on a node whose release would go on updating it."""
     if view.lacking_standbys([node]):
-        why = f"the release of {node} may overwrite this copy of a standby with the newest backup"
+        why = f"this copy may be a standby, which the release of {node} would overwrite"
         raise Refused(f"Cannot undelete {order.name}.", why, f"upgrade {node}", code="PEER_TOO_OLD")
 
 
@@ -545,11 +545,15 @@ def relatives(view: ClusterView, kept: Kept) -> list[VolumeEntry]:
     return found + [each for each in heirs_of(kept, view.catalogue) if each not in found]
 
 
-def is_or_was_standby(view: ClusterView, answer: Answer) -> bool:
-    """An activation begins a root that is no volume's id, and an undelete passes that root on."""
+def may_have_followed(view: ClusterView, answers: Iterable[Answer | None]) -> bool:
+    """Return False only if a volume's nodes tell that it has never been a standby.
+
+    An activation begins a root that is no volume's id, and an undelete passes that root on.
+    """
     volumes = view.catalogue.volumes.values()
     first_lines = {each for it in volumes for each in (it.volume_id, *it.former_volume_ids)}
-    return answer.is_standby or answer.root_line not in {0, *first_lines}
+    telling = [each for each in answers if each and (each.is_standby or each.root_line)]
+    return not telling or any(it.is_standby or it.root_line not in first_lines for it in telling)
 
 
 def _twins(

@@ -19,6 +19,7 @@ from repl.cluster.catalogue.model.reports import ClusterView
 from repl.cluster.catalogue.model.wastebasket import Kept
 from repl.cluster.catalogue.placement import placement
 from repl.cluster.catalogue.recovery import kept_copies
+from repl.cluster.catalogue.recovery.kept_copies import KeptCopy
 from repl.cluster.catalogue.requests import answers as live
 from repl.cluster.catalogue.requests import effects, group_requests, orders, undeleting
 from repl.cluster.catalogue.requests.answers import Answer, Answers
@@ -342,7 +343,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
             view, order, await participant.inquiry.inventories(view, order.name)
         )
         _require_listed(view, command, choice.chosen.kept.entry_id)
-        has_followed = await _has_followed(participant, view, choice.chosen.kept)
+        is_suspected = await _may_be_standby(participant, view, choice.chosen)
         reservation = commands.KeptReserve(kept_id=choice.chosen.kept.id)
         reserved = await participant.inquiry.run(choice.chosen.node, reservation)
         kept = encoding.decode(Kept, reserved["kept"])
@@ -351,7 +352,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
             if (made := undeleting.already_back(view, order)) is not None:
                 return made
             entry, notes[:] = undeleting.revive(
-                view, order, choice, kept, random_id, has_followed=has_followed
+                view, order, choice, kept, random_id, is_suspected=is_suspected
             )
             return entry
 
@@ -367,13 +368,14 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
     return ordering.result(view, entry, lags, is_changed, notes)
 
 
-async def _has_followed(participant: Participant, view: ClusterView, kept: Kept) -> bool:
-    """Ask about a copy's relatives, because a primary of release 0.5 records no standby."""
-    for volume in undeleting.relatives(view, kept):
-        if view.lacking_standbys(volume.nodes):
-            found = await participant.inquiry.answers(volume, filter(view.is_up, volume.nodes))
-            if any(each and undeleting.is_or_was_standby(view, each) for each in found.values()):
-                return True
+async def _may_be_standby(participant: Participant, view: ClusterView, copy: KeptCopy) -> bool:
+    """Ask about the relatives of a copy on release 0.5, because that release records no standby."""
+    if not view.lacking_standbys([copy.node]):
+        return False
+    for volume in undeleting.relatives(view, copy.kept):
+        found = await participant.inquiry.answers(volume, filter(view.is_up, volume.nodes))
+        if undeleting.may_have_followed(view, found.values()):
+            return True
     return False
 
 
