@@ -15,7 +15,7 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import Activate, ActivationMarked, SnapshotDelete, SnapshotList
 from repl.api.schema import ListedStandby, StandbyStatus, conform
-from repl.api.standby import snapshot_name
+from repl.api.standby import is_leftover, snapshot_name
 from repl.backup.access import resolve
 from repl.backup.history import choosing
 from repl.backup.observer import Observer
@@ -76,7 +76,7 @@ def follow(
     if manifest.members:
         raise refusal_of_set(store, manifest, volume)
     if before is not None or not is_blank(target):
-        confirm(f"the backups of {source} replace the data of {volume}")
+        confirm(_loss(target, source, manifest))
     after = standby_of(client, where, manifest, every_s)
     make_room(target, manifest)
 
@@ -102,6 +102,16 @@ def follow(
     if manifest.volume_id == client.run(SnapshotList(), volume)["volume_id"]:
         warnings.append(f"that backup is this volume's own. Another {source} must make the next")
     return manifest, reply | {"warnings": warnings}
+
+
+def _loss(target: Target, source: str, backup: Manifest) -> str:
+    """Return what `follow` replaces and deletes."""
+    loss = f"the backups of {source} replace the data of {target.volume}"
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    leftovers = (each["name"] for each in listed if is_leftover(each))
+    if deleted := [each for each in leftovers if each != snapshot_name(backup.id)]:
+        loss += f", and these snapshots are deleted: {', '.join(deleted)}"
+    return loss
 
 
 def standby_of(

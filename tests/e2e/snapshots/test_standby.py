@@ -4,6 +4,8 @@ import contextlib
 import json
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -132,6 +134,43 @@ def test_a_standby_follows_through_a_grow_a_switch_and_a_restart_and_comes_home(
     assert read(alpha, "r0") == newest
     write(alpha, (0, 4096))
     site.pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_a_standby_refuses_no_client_at_the_end_of_an_update(site):
+    versions = [write(site.alpha, (0, 4096))]
+    site.back_up()
+    site.run("follow", *site.store, "r0", "far", "--every", "24h")
+    has_ended = threading.Event()
+
+    def read_on(node):
+        while not has_ended.is_set():
+            with steps.connected(node, "far") as reader:
+                assert reader.pread(4096, 0) in [each[:4096] for each in versions]
+
+    with ThreadPoolExecutor() as pool:
+        readers = [pool.submit(read_on, node) for node in site.pair.nodes]
+        try:
+            for _ in range(3):
+                versions.append(write(site.alpha, (0, 4096)))
+                site.back_up()
+                site.run("update", "far")
+        finally:
+            has_ended.set()
+    for each in readers:
+        each.result()
+
+
+@pytest.mark.slow
+def test_follow_names_the_snapshots_that_it_deletes(site):
+    follow = ("follow", *site.store, "r0", "far", "--every", "24h")
+    site.back_up()
+    begun = steps.run(site.alpha, RestoreBegin(), "far")
+    with steps.connected(site.alpha, begun["export"]) as writer:
+        steps.run(site.alpha, RestoreWrite(ticket=begun["ticket"]), "far")
+        writer.pwrite(b"x" * 4096, 0)
+        steps.run(site.alpha, RestoreFinish(ticket=begun["ticket"], backup="earlier"), "far")
+    assert "restored-earlier" in site.alpha.ctl("backup", *follow).stderr
 
 
 @pytest.mark.slow
