@@ -51,6 +51,10 @@ class Site:
         """Put a guest's configuration on a node. `config` is its text, or None if unreadable."""
         self.proxmox.guests[guest] = {"node": node, "lock": lock, "type": kind, "config": config}
 
+    def run_as_qemu(self, guest: int) -> None:
+        """Have Proxmox take the test's process for the QEMU of a guest that has been placed."""
+        self.proxmox.guests[guest]["pid"] = str(os.getpid())
+
     def snapshots(self, volume: str) -> list[str]:
         found = ctl(self.nodes["alpha"], "snapshot", "list", volume)["snapshots"]
         return [each["name"] for each in found]

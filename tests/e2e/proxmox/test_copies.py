@@ -114,6 +114,17 @@ def test_a_synchronous_request_ends_if_its_copy_is_lost(site, alpha, disk, next_
         request()
 
 
+def test_it_does_so_even_if_another_program_has_the_disk_open_for_writing(site, alpha, disk):
+    def task():
+        with contextlib.ExitStack() as program, copying(alpha, disk) as device:
+            program.enter_context(opened(device))
+            convert(site, device)
+            end_hold(site, disk)
+
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        task()
+
+
 def test_a_task_ends_if_its_copy_is_lost_with_the_daemon():
     def task(site):
         disk = f"vm-{site.new_guest()}-disk-0"
@@ -147,6 +158,21 @@ def save_ram_in_vain(site, storage, lock, name, next_method):
 def test_a_task_ends_if_the_saved_ram_is_lost(site, alpha, lock, name, next_method, advice):
     with pytest.raises(TaskEnded, match=f"{advice}.*WRITES_LOST"):
         save_ram_in_vain(site, alpha, lock, name, next_method)
+
+
+def test_it_does_so_even_if_qemu_has_yet_to_close_that_ram(site, alpha):
+    guest = site.new_guest()
+    site.place(guest, "alpha", lock="suspending")
+    site.run_as_qemu(guest)
+    disk = f"vm-{guest}-state-suspend-2027-01-04"
+
+    def task():
+        with contextlib.ExitStack() as qemu, copying(alpha, disk, "return") as device:
+            qemu.enter_context(device.open("r+b", buffering=0)).write(DATA)
+            end_hold(site, disk)
+
+    with pytest.raises(TaskEnded, match="WRITES_LOST"):
+        task()
 
 
 def test_a_snapshots_task_does_not_end_while_its_guest_is_paused(site, alpha):
@@ -299,6 +325,7 @@ def move_live_in_vain(site, storage, drives):
     """Have a task move a running guest's disk to a device that fails."""
     guest = site.new_guest()
     site.place(guest, "alpha", config=drives)
+    site.run_as_qemu(guest)
     disk = f"vm-{guest}-disk-0"
     with contextlib.ExitStack() as qemu, copying(storage, disk) as device:
         qemu.enter_context(opened(device))
@@ -334,6 +361,7 @@ def restore_live_in_vain(site, storage, lock):
     guest = site.new_guest()
     disk = f"vm-{guest}-disk-0"
     site.place(guest, "alpha", lock=lock, config=f"scsi0: repl:{disk},cache=writeback,size=4M\n")
+    site.run_as_qemu(guest)
     with contextlib.ExitStack() as qemu, copying(storage, disk, "return") as device:
         drive = qemu.enter_context(device.open("r+b", buffering=0))
         end_hold(site, disk)

@@ -9,6 +9,7 @@ use POSIX qw(_exit);
 use Scalar::Util qw(tainted);
 use Time::HiRes qw(time);
 
+use PVE::QemuServer::Helpers;
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::ReplPlugin;
 

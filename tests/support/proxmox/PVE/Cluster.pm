@@ -5,6 +5,7 @@ use 5.036;
 
 our $HAS_QUORUM;
 # By guest id: its `node`, its `type`, its `lock` if it has one, and the text of its `config`.
+# A virtual machine that runs may have the `pid` of its QEMU.
 our %GUESTS;
 
 # As in Proxmox, the list of guests is a cache that only an update fills.

@@ -17,7 +17,7 @@ use Scalar::Util qw(weaken);
 
 use PVE::RESTEnvironment;
 use PVE::Storage::Custom::Repl::Daemon qw(fail open_device);
-use PVE::Storage::Custom::Repl::Guests qw(lock_of unsafe_source_of);
+use PVE::Storage::Custom::Repl::Guests qw(lock_of qemu_pid_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
     check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
@@ -116,13 +116,18 @@ sub check_copy ($copy) {
     for my $volid (sort keys $unflushed->%*) {
         $unflushed->{$volid}->sync() or end_as_mismatched($copy->{disk}{volid}, $volid, "$!");
     }
-
-    # After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless
-    # the drive's cache mode ignores flushes. QEMU never syncs what it streams from a backup.
-    my $is_mirrored = !$copy->{is_streamed} && has_writer($copy->{device});
-    return if $is_mirrored && !unsafe_source_of($copy->{disk});
+    return if is_synced_by_guest($copy);
     return if $copy->{device}->sync();
     return end_as_incomplete($copy->{disk}{volid}, "$!");
+}
+
+# After a live move, the guest already runs on this disk. Its QEMU has synced the copy, unless the
+# drive's cache mode ignores flushes. QEMU syncs neither its RAM nor what it streams from a backup.
+sub is_synced_by_guest ($copy) {
+    my $disk = $copy->{disk};
+    return 0 if $copy->{is_streamed} || $disk->{kind} =~ /\Astate-/;
+    my $pid = qemu_pid_of($disk->{vmid}) or return 0;
+    return has_writer($copy->{device}, $pid) && !unsafe_source_of($disk);
 }
 
 sub end_as_incomplete ($volid, $error) {
@@ -178,10 +183,10 @@ sub DESTROY ($check) {
     return check_copy($copy);
 }
 
-# The mode of a descriptor's link tells how it was opened.
-sub has_writer ($device) {
+# Return whether this process, or any, may write to the device. A descriptor's link has its mode.
+sub has_writer ($device, $pid = '[0-9]*') {
     my $name = readlink '/proc/self/fd/' . fileno $device;
-    my @links = grep { (readlink($_) // '') eq $name } glob '/proc/[0-9]*/fd/*';
+    my @links = grep { (readlink($_) // '') eq $name } glob "/proc/$pid/fd/*";
     return any { ((lstat $_)[2] // 0) & S_IWUSR } @links;
 }
 

@@ -12,8 +12,8 @@ use PVE::Cluster;
 
 our @EXPORT_OK = qw(
     disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    lock_of may_be_used_on snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of
-    users_of why_not_taken
+    lock_of may_be_used_on qemu_pid_of snapshot_sections snapshot_time unsafe_source_of
+    unsafe_writer_of users_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -193,6 +193,14 @@ sub guests () {
 sub config_of ($guest) {
     my $folder = $guest->{type} eq 'lxc' ? 'lxc' : 'qemu-server';
     return scalar PVE::Cluster::get_config("nodes/$guest->{node}/$folder/$guest->{vmid}.conf");
+}
+
+# Return the process id of a virtual machine that runs on this node, or 0.
+sub qemu_pid_of ($vmid) {
+
+    # Only a program that has loaded qemu-server can have made a QEMU write to a disk.
+    my $find = PVE::QemuServer::Helpers->can('vm_running_locally') or return 0;
+    return $find->($vmid) // 0;
 }
 
 sub lock_of ($vmid) {
