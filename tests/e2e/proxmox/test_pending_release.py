@@ -1,6 +1,7 @@
 """Proxmox deactivates a disk only once. The daemon completes a release that could not finish."""
 
 import contextlib
+from dataclasses import replace
 
 import pytest
 
@@ -76,3 +77,29 @@ def test_a_refused_deletion_leaves_no_release_pending(site, alpha, disk):
         assert refusal(alpha.free, disk).code == "DEVICE_IN_USE"
         write_to(running, b"afterwards")
         assert disk not in pending_on(site.nodes["alpha"])
+
+
+@pytest.fixture
+def left_open(site, alpha, guest, disk):
+    """The guest has migrated to beta, and written there. A program keeps alpha's device open."""
+    with opened(alpha.path(disk)):
+        read(alpha.path(disk))
+        device = site.storage("beta").activate(disk, migrated_from="alpha")
+        site.place(guest, "beta")
+        refusal(alpha.deactivate, disk)
+        write(device, b"by beta")
+        yield
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("left_open")
+def test_an_import_does_not_read_the_cache_from_before_a_migration(site, alpha, guest, disk):
+    site.storage("beta").deactivate(disk)
+    site.place(guest, "alpha")
+    assert read(replace(alpha, caller="import").path(disk)) == b"by beta"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("left_open")
+def test_nor_does_it_read_that_while_the_guest_runs_on_the_other_node(alpha, disk):
+    assert refusal(replace(alpha, caller="import").path, disk).code == "VOLUME_HELD"

@@ -64,7 +64,7 @@ class Storage:
     host_pid: int = field(default_factory=os.getpid)
     #: What calls the plugin: a "worker", a command ("cli"), or pvedaemon itself ("priv").
     process: str = "worker"
-    #: The part of Proxmox that makes the calls, if it matters: "lxc", "pvesm", "start", "vzdump".
+    #: The part of Proxmox that makes the calls, if it matters. `%callers` in call.pl has the names.
     caller: str = ""
 
     @property

@@ -120,7 +120,13 @@ sub PVE::QemuServer::vm_start_nolock ($action) {
     return $action->();
 }
 
+# It is lexical in qemu-server too, and so its name has no package.
+my sub create_disks ($action) {
+    return $action->();
+}
+
 my %callers = (
+    import => \&create_disks,
     lxc => \&PVE::LXC::mountpoint_mount,
     pvesm => \&PVE::CLI::pvesm::run,
     start => \&PVE::QemuServer::vm_start_nolock,

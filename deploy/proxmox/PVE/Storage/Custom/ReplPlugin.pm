@@ -248,8 +248,7 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     # No activation follows `pvesm path`, so nothing would notice that the label is out of date.
     $disk = current_or_open_disk($daemon, $storeid, $name)
         if $listing->{stale} && is_called_by(qr/\APVE::CLI::pvesm::/);
-    my $is_for_copy = $disk && !$snapname && ($copier_of{ $disk->{volid} } // 0) == $$;
-    attach($storeid, $scfg, $name, undef) if $is_for_copy;
+    attach($storeid, $scfg, $name, undef) if $disk && !$snapname && must_activate($daemon, $disk);
     my $volume =
         $disk ? volume_of($disk) : free_volume_name($daemon->get('cluster'), $storeid, $name);
     $assumed_volume{$$}{"$storeid:$name"} //= $volume if $listing->{stale};
@@ -260,6 +259,14 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $plain_path = $daemon->device_path($volume);
     $path = $plain_path if is_asked_whether_in_use() && is_configured($plain_path);
     return wantarray ? ($path, $vmid, $vtype) : $path;
+}
+
+# A live import, and that of an EFI disk, read their source without an activation. A device that has
+# stayed open since a migration would serve them its old cache. Without a device, they fail.
+sub must_activate ($daemon, $disk) {
+    return ($copier_of{ $disk->{volid} } // 0) == $$ if is_base($disk->{volname});
+    return 0 if is_new($disk) || !is_called_by(qr/\Acreate_disks\z/);
+    return $daemon->has_device(volume_of($disk));
 }
 
 # Before it deletes a disk, Proxmox compares its path with the text of each drive that was
