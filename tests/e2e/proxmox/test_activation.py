@@ -307,8 +307,18 @@ def test_the_start_of_a_guest_that_shares_a_migrating_disk_keeps_both_holds(site
     site.place(site.new_guest(), "alpha", config=drive)
     with opened(alpha.path(disk)):
         site.storage("beta").activate(disk, migrated_from="alpha")
-        replace(alpha, caller="start").activate(disk)
+        refusal(replace(alpha, caller="start").activate, disk)
     assert site.holders(disk) == ["alpha", "beta"]
+
+
+@pytest.mark.slow
+def test_such_a_guest_does_not_start_while_its_former_qemu_can_write(site, alpha, disk):
+    beta = replace(site.storage("beta"), caller="start")
+    drive = f"scsi1: repl:{disk}\n"
+    with opened(alpha.path(disk)), opened(beta.activate(disk, migrated_from="alpha")):
+        site.place(site.new_guest(), "beta", lock="migrate", config=drive)
+        site.place(site.new_guest(), "beta", config=drive)
+        assert refusal(beta.activate, disk).code == "VOLUME_HELD"
 
 
 @pytest.mark.slow

@@ -887,10 +887,7 @@ sub acquire ($daemon, $disk) {
     return if $may_be_migrating && !has_user_on(this_node(), $disk);
 
     if (@others) {
-
-        # The lock outlasts a failed migration. A guest that runs has the device open, but so may
-        # another program when a start skips that lock.
-        return if $may_be_migrating && !is_starting($disk) && !detach_if_unused($daemon, $volume);
+        return if $may_be_migrating && needs_both_holds($daemon, $disk, @others);
         take_from($daemon, $disk, @others);
 
         # The device of a failed migration's target may have cached what the source then overwrote.
@@ -900,10 +897,20 @@ sub acquire ($daemon, $disk) {
     return;
 }
 
-# Return whether Proxmox is starting the disk's only guest. It has checked that this does not run.
-sub is_starting ($disk) {
+# The lock outlasts a failed migration. A guest that runs has the device open, but so may another
+# program. No guest starts beside another holder, on whose node its former QEMU may still write.
+sub needs_both_holds ($daemon, $disk, @others) {
+    my $is_start = is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
     my @users = users_of($disk);
-    return @users == 1 && is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
+
+    # Proxmox has checked that the guest which it starts does not run.
+    return 0 if $is_start && @users == 1;
+    return 0 if detach_if_unused($daemon, volume_of($disk));
+    return 1 if !$is_start;
+    my $what = "$disk->{volname} is also held by $others[0]{node}.";
+    my $why = 'several guests share it, and one of them is locked for a migration';
+    my $next = 'wait for that migration to end, or if it has failed, run qm unlock for its guest';
+    return fail('VOLUME_HELD', $what, $why, $next);
 }
 
 # The target would read old data, and the source's page cache would later overwrite newer writes.
