@@ -1,5 +1,6 @@
 """The reaper runs a program as a shell would, and keeps what that leaves in the background."""
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -7,6 +8,7 @@ import subprocess
 import pytest
 
 from repl.attach.host.processes import ProcessId
+from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds.reaper import under_reaper
 from repl.system.files import read_attribute
 from tests.support.daemon import wait_for
@@ -70,3 +72,30 @@ def test_it_outlives_the_kill_of_a_start_that_takes_too_long():
         assert parent_of(server) == reaper
     finally:
         server.signal(signal.SIGKILL)
+
+
+def test_a_cancelled_start_has_time_to_undo_its_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(programs, "TERMINATE_S", 60)
+    script = "trap 'sleep 0.1; >undone; exit' TERM; >begun; while :; do sleep 0.05; done"
+
+    async def scenario():
+        command = under_reaper(["/bin/sh", "-c", f'cd "$0"; {script}', str(tmp_path)])
+        task = asyncio.create_task(programs.run(command))
+        await asyncio.to_thread(wait_for, (tmp_path / "begun").exists)
+        task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(scenario())
+    assert (tmp_path / "undone").exists()
+
+
+def test_the_program_ends_if_only_the_first_process_is_killed():
+    """That is all that systemd kills of a transient unit."""
+    command = under_reaper(["/bin/sh", "-c", "trap '' TERM; echo $$; exec sleep 3600"])
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as start:
+        program = ProcessId.of(int(start.stdout.readline()))
+        start.kill()
+    try:
+        wait_for(lambda: not program.alive)
+    finally:
+        program.signal(signal.SIGKILL)

@@ -5,7 +5,8 @@ descendants of a subreaper, which adopts it in place of init. The reaper ends wi
 
     python -I -S reaper.py PROGRAM [ARGUMENT...]
 
-This exits as the program does. It imports little, because a reaper lives as long as its service.
+This process stands in for the program: it exits as the program does, and if it is killed, so is the
+program. It imports little, because a reaper lives as long as its service.
 """
 
 import contextlib
@@ -14,10 +15,9 @@ import os
 import signal
 import sys
 
+_PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _CANNOT_RUN = 127
-#: A reaper that ended early would lose its descendants, so only SIGKILL ends it.
-_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}
 
 
 def under_reaper(command: list[str]) -> list[str]:
@@ -27,20 +27,25 @@ def under_reaper(command: list[str]) -> list[str]:
 
 def main(command: list[str]) -> int:
     """Start the reaper, and return the program's exit status as a shell would."""
+    # A reaper that ended early would lose its descendants. And after a SIGTERM, the caller would
+    # take the end of this process for that of the program.
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    stand_in = os.getpid()
     reading, writing = os.pipe()
     if os.fork() == 0:
         os.close(reading)
-        _reap(command, writing)
+        _reap(command, stand_in, writing)
         os._exit(0)
     os.close(writing)
     status = os.read(reading, 1)
     return status[0] if status else _CANNOT_RUN
 
 
-def _reap(command: list[str], report: int) -> None:
+def _reap(command: list[str], stand_in: int, report: int) -> None:
     """Run the program, write its exit status to `report`, and wait for all descendants."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-    if ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_PR_SET_PDEATHSIG, signal.SIGCHLD, 0, 0, 0)
+    if prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         print("the kernel refuses PR_SET_CHILD_SUBREAPER", file=sys.stderr, flush=True)
         return
     program = os.fork()
@@ -52,8 +57,13 @@ def _reap(command: list[str], report: int) -> None:
         os.close(stream)
     with contextlib.suppress(ChildProcessError):
         while True:
-            pid, status = os.wait()
-            if pid == program:
+            if program and os.getppid() != stand_in:
+                with contextlib.suppress(PermissionError):
+                    os.kill(program, signal.SIGKILL)
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:
+                signal.sigwait({signal.SIGCHLD})
+            elif pid == program:
                 _report(report, os.waitstatus_to_exitcode(status))
                 program = 0
 
