@@ -38,6 +38,8 @@ class CommandService(Service):
         super().__init__(settings, site)
         self._offspring = Offspring(site, settings.name)
         self._looks = 0
+        #: Whether the last `start` is known to have succeeded.
+        self._has_started = False
         self._renewal: asyncio.Future[None] | None = None
 
     async def check(self) -> None:
@@ -68,10 +70,12 @@ class CommandService(Service):
     async def start(self) -> None:
         self._offspring.expect()
         self._looks = 0
+        self._has_started = False
         search = spawn(asyncio.get_running_loop(), self._keep_searching(), f"watch {self.name}")
         command = under_reaper([*self.settings.words, "start"])
         try:
             await self._call("start", command, {VARIABLE: self._offspring.id})
+            self._has_started = True
         finally:  # one that fails may leave a server too
             search.cancel()
             self._renew(must_search=True)
@@ -106,9 +110,10 @@ class CommandService(Service):
         return True
 
     def _finds_own_process(self) -> bool:
-        if self.has_lost_data:
+        # The pid file may be gone with the mount, or not written yet.
+        if self.has_lost_data or not self._has_started:
             return self._offspring.has_any()
-        # A stop that had its data may spare a helper on purpose.
+        # Any other stop may spare a helper on purpose.
         return self._offspring.keeps_volume_open(with_unmarked=False)
 
     async def presence(self) -> Presence:
