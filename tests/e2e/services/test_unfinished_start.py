@@ -1,4 +1,4 @@
-"""A server that has no pid file yet when its `start` ends, so that its `stop` misses it."""
+"""A server that has no pid file yet when its `stop` runs, so that this misses it."""
 
 import contextlib
 import shlex
@@ -20,7 +20,7 @@ case $2 in
     start)
         kill -0 "$(cat "$here/pid")" && exit
         setsid "$0" "$1" serve >/dev/null 2>&1 &
-        until test -s "$here/pid"; do sleep 0.1; done ;;
+        until test -s "$here/{awaited}"; do sleep 0.1; done ;;
     serve)
         rows=$(cat "$1/rows" || echo first)
         trap 'echo "$rows" | tee "$1/rows"; touch "$here/saved"' USR1
@@ -28,20 +28,35 @@ case $2 in
         while test -e "$here/slow"; do sleep 0.1; done
         echo $$ >"$here/pid"
         while :; do sleep 0.2; done ;;
-    stop) test ! -e "$here/pid" || { kill "$(cat "$here/pid")"; rm "$here/pid"; } ;;
+    stop) test ! -e "$here/pid" || {{ kill "$(cat "$here/pid")"; rm "$here/pid"; }} ;;
 esac
+"""
+#: Its start waits for the server to be ready.
+CLIENT = """#!/bin/sh
+here=$(dirname "$0")
+test "$1" = start || exit 0
+touch "$here/waits"
+until test -s "$here/pid"; do sleep 0.1; done
 """
 
 
+@pytest.fixture(params=[True, False], ids=["start waits", "start returns early"])
+def does_start_wait(request):
+    return request.param
+
+
 @pytest.fixture
-def pair():
+def pair(does_start_wait):
+    program = PROGRAM.format(awaited="pid" if does_start_wait else "pids")
     with attaching_pair() as pair:
         for node in pair.nodes:
             words = shlex.join([str(node.folder / "server"), str(mount_point(node))])
-            configure(node, f"mount:{mount_point(node)}", f"command:{words}")
+            client = shlex.quote(str(node.folder / "client"))
+            configure(node, f"mount:{mount_point(node)}", f"command:{words}", f"command:{client}")
             (node.folder / "pids").touch()
-            (node.folder / "server").write_text(PROGRAM)
-            (node.folder / "server").chmod(0o755)
+            for name, text in (("server", program), ("client", CLIENT)):
+                (node.folder / name).write_text(text)
+                (node.folder / name).chmod(0o755)
         pair.start_in_sync()
         try:
             yield pair
@@ -52,11 +67,13 @@ def pair():
                 end_servers(node)
 
 
-def test_server_of_a_cancelled_start_does_not_overwrite_the_writes_of_the_peer(pair):
+def test_server_that_was_not_ready_does_not_overwrite_the_writes_of_the_peer(pair, does_start_wait):
     alpha, beta = pair.nodes
     (alpha.folder / "slow").touch()
     format_and_start(alpha)
     (survivor,) = wait_for(lambda: servers(alpha))
+    if not does_start_wait:
+        wait_for((alpha.folder / "waits").exists)
     alpha.ctl_ok("demote", "r0")
     (alpha.folder / "slow").unlink()
     wait_for((alpha.folder / "pid").exists)

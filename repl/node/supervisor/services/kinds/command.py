@@ -37,9 +37,8 @@ class CommandService(Service):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         super().__init__(settings, site)
         self._offspring = Offspring(site, settings.name)
+        #: How often it has been seen to run since its last `start` began.
         self._looks = 0
-        #: Whether the last `start` is known to have succeeded.
-        self._has_started = False
         self._renewal: asyncio.Future[None] | None = None
 
     async def check(self) -> None:
@@ -70,12 +69,10 @@ class CommandService(Service):
     async def start(self) -> None:
         self._offspring.expect()
         self._looks = 0
-        self._has_started = False
         search = spawn(asyncio.get_running_loop(), self._keep_searching(), f"watch {self.name}")
         command = under_reaper([*self.settings.words, "start"])
         try:
             await self._call("start", command, {VARIABLE: self._offspring.id})
-            self._has_started = True
         finally:  # one that fails may leave a server too
             search.cancel()
             self._renew(must_search=True)
@@ -111,7 +108,7 @@ class CommandService(Service):
 
     def _finds_own_process(self) -> bool:
         # The pid file may be gone with the mount, or not written yet.
-        if self.has_lost_data or not self._has_started:
+        if self.has_lost_data or self._looks == 0:
             return self._offspring.has_any()
         # Any other stop may spare a helper on purpose.
         return self._offspring.keeps_volume_open(with_unmarked=False)
