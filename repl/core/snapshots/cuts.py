@@ -271,6 +271,8 @@ class Cuts:
             return None
         if extra is self._volume.third:
             return None  # it fetches snapshots once it is in sync
+        if extra.source.zeroed_chunks:
+            return None  # its snapshots would have zeroes for lost blocks, as good data
         return extra if extra.source.is_complete else None
 
     def on_answer(self, peer: Peer, fields: Fields) -> None:

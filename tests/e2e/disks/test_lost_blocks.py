@@ -22,7 +22,7 @@ from tests.support import libnbd
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
-from tests.support.placed import Trio, wait_move
+from tests.support.placed import Trio, place, wait_move
 from tests.support.released import RELEASE_0_5, released_tree
 
 pytestmark = pytest.mark.slow
@@ -363,6 +363,38 @@ def test_a_newcomer_without_digests_does_not_serve_its_zeroes() -> None:
             with steps.connected(gamma) as handle:
                 handle.pread(BLOCK, 0)
             assert block_on(gamma) is None
+
+
+def move_with_a_lost_block_in_a_snapshot(trio: Trio) -> None:
+    alpha, beta = trio.alpha, trio.beta
+    start_covered(trio.pair(alpha, beta))
+    steps.create(alpha, "before")
+    damage(alpha, AT, b"one")
+    damage(beta, AT, b"two")
+    verify(alpha, exit_status=10)
+    begin_move(alpha, beta, trio.gamma)
+    alpha.wait_volume(lambda v: "only good copy" in v["move"]["why"], "has copied all")
+    steps.create(alpha, "during")
+    verify(alpha, exit_status=10)  # a newcomer would fetch the snapshots meanwhile
+
+
+def test_a_newcomer_does_not_serve_its_zeroes_in_a_snapshot() -> None:
+    with Trio.make(WITH_DIGESTS) as trio:
+        move_with_a_lost_block_in_a_snapshot(trio)
+        assert [block_on(trio.gamma, f"r0@{name}") for name in ("before", "during")] == [None] * 2
+
+
+def test_the_zeroes_of_a_newcomer_do_not_replace_a_lost_block_of_a_snapshot() -> None:
+    with Trio.make(WITH_DIGESTS) as trio:
+        alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+        move_with_a_lost_block_in_a_snapshot(trio)
+        write(alpha)
+        alpha.wait_volume(lambda v: "yet to fetch" in v["move"]["why"], "has copied the write")
+        beta.stop()
+        volume_id = int(alpha.volume()["volume_id"], 16)
+        place(alpha, beta, newcomer=gamma.name, volume_id=volume_id, is_replacement=True)
+        wait_move(alpha, "done")
+        assert [block_on(node, "r0@before") for node in (alpha, gamma)] == [None, None]
 
 
 def test_a_newcomer_heals_a_block_that_was_damaged_after_its_copy() -> None:

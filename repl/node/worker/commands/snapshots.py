@@ -140,7 +140,8 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
         return require_granted(
             what, refused("NO_SUCH_SNAPSHOT", reason("no-such-snapshot", **names))
         )
-    if snapshots.index.find(snapshot.id) is None:
+    # A newcomer may have zeroes for lost blocks, and nothing that tells them from data.
+    if snapshots.index.find(snapshot.id) is None or call.volume.record.fresh:
         cause = reason("snapshot-not-there", lacking=call.served.node, **names)
         return require_granted(what, refused("SNAPSHOT_NOT_HELD", cause))
     is_suspect = snapshots.is_suspect(snapshot.id)
