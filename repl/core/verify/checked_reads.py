@@ -14,9 +14,9 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
-from repl.core.model.coverage import Cover
+from repl.core.model.coverage import Cover, mask_of, spans_of
 from repl.core.model.damage import Seen
-from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
+from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of, overlapping
 from repl.core.model.outbox import Op
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.state.volume_state import VolumeState
@@ -140,6 +140,11 @@ class CheckedReads:
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
 
     @property
+    def _lists_unhealed(self) -> bool:
+        """Whether listing an unhealed block makes no further read fail."""
+        return self._state.read_check is ReadCheck.STRICT
+
+    @property
     def _remembered_count(self) -> int:
         return len(self._agreed) + len(self._unhealed)
 
@@ -150,8 +155,9 @@ class CheckedReads:
         return has_settled_any or self._volume.now - self._retried_s >= RETRY_S
 
     def _is_settled(self, offset: int) -> bool:
-        """Return whether a block has lost its digest, or is listed."""
-        is_listed = bool(overlapping(self._state.damaged, offset, offset + 1))
+        """Return whether a block has lost its digest, or is listed and awaits no heal."""
+        awaits_heal = self._lists_unhealed and offset in self._unhealed and self._volume.peers
+        is_listed = not awaits_heal and bool(overlapping(self._state.damaged, offset, offset + 1))
         return is_listed or self._volume.coverage.uncovered.any_in(offset, 1)
 
     def _pieces_around(self, blocks: Iterable[int]) -> list[Span]:
@@ -236,6 +242,16 @@ class CheckedReads:
         is_told = unhealed.keys() <= self._unhealed.keys()
         self._forget(range(span[0], sum(span), BLOCK_BYTES))
         self._remember(unhealed, agreed, is_told=is_told)
+        if self._lists_unhealed:
+            self._list(unhealed, conclusion.seen_here)
+
+    def _list(self, unhealed: Mismatches, seen: Seen) -> None:
+        """List these blocks, so that no partial write or crash turns their damage into data."""
+        damaged = blocks_of(seen.damaged[seen.node_ids[0]]).intersection(unhealed)
+        new = [at for at in damaged if not overlapping(self._state.damaged, at, at + 1)]
+        mask = mask_of(seen.start, [(at, 1) for at in new])
+        for span in spans_of(seen.start, seen.end - seen.start, mask):
+            self._on_seen(seen.within(span))
 
     def _remember(self, unhealed: Mismatches, agreed: Mismatches, *, is_told: bool = False) -> None:
         volume = self._volume

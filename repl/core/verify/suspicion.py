@@ -3,6 +3,7 @@
 **A mismatch is a suspicion, and never a verdict.** Listed damage fails later reads, so a block is
 listed only if another replica has it intact, or if all replicas were asked and differ in it.
 Zeroes and a condemned copy count as a difference, for the reasons that `beyond_doubt` gives.
+With `strict`, reads of an unhealed block fail anyway, so it is listed too.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class Conclusion:
     agreed: Mismatches
     #: The remaining ones that are not proven to be damaged.
     unhealed: Mismatches
+    #: What the check has shown of this replica alone.
+    seen_here: Seen
 
 
 def conclude(
@@ -54,7 +57,8 @@ def conclude(
             unhealed[start + block * BLOCK_BYTES] = digest
 
     proven = [seen.within(span) for span in spans_of(start, seen.end - start, listed | healed)]
-    return Conclusion(proven, len(blocks_of(seen.healed[node_id])), agreed, unhealed)
+    healed_blocks = len(blocks_of(seen.healed[node_id]))
+    return Conclusion(proven, healed_blocks, agreed, unhealed, seen.of_leader())
 
 
 def _contradicted(answer: VerifyResult) -> dict[int, bytes]:

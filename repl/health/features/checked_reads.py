@@ -27,28 +27,35 @@ def _mismatches(volume: VolumeStatus) -> Findings:
     elif count:
         blocks = counted(count, "block fails its checksum", "blocks fail their checksums")
         cause = "no peer could heal that" if volume["peers"] else "there is no other replica"
-        effect = "reads there fail" if reads["mode"] == "strict" else "clients get damaged data"
+        is_strict = reads["mode"] == "strict"
+        effect = "reads there fail" if is_strict else "clients get damaged data"
         what = f"{blocks} and {cause}, so {effect}"
         why = "; ".join(filter(None, (what, volume["why"])))
-        yield Finding(CRITICAL, "unhealed", what, _against_unhealed(volume), why)
+        advice = _against_unhealed(volume, is_strict=is_strict)
+        yield Finding(CRITICAL, "unhealed", what, advice, why)
     if count := reads["agreed_blocks"]:
         blocks = counted(count, "block fails its checksum", "blocks fail their checksums")
         what = f"{blocks}, and all replicas have the same content there, which clients get"
         yield Finding(DEGRADED, "checksum-mismatch", what, _list_damage(volume))
 
 
-def _against_unhealed(volume: VolumeStatus) -> Advice:
+def _against_unhealed(volume: VolumeStatus, *, is_strict: bool) -> Advice:
     name = volume["name"]
     if not volume["peers"]:
         return Advice(_list_damage(volume))
     if is_in_sync(volume):
         return Advice(Step("heal or list the damage", f"replctl verify {name} --heal"))
-    return Advice(
+    waiting = Advice(
         Advice.from_json(volume),
         Step(
             "the daemon heals the damage once the peer is in sync",
             f"replctl wait {name} --for in-sync",
         ),
+    )
+    if is_strict:
+        return waiting  # the damage is listed already
+    return Advice(
+        waiting,
         Step(
             "if the peer is lost, list the damage, which makes its reads fail",
             f"replctl verify {name} --alone",

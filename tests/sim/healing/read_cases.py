@@ -104,11 +104,39 @@ def heal_serves_a_mismatch_without_a_peer_and_lists_nothing(pair: Pair) -> None:
 
 
 @case
-def strict_fails_a_mismatch_without_a_peer(pair: Pair) -> None:
+def strict_fails_a_mismatch_that_no_check_resolves(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    pair.checker.plant(pair.primary, AT, 1)
+    with mock.patch.object(checked_reads, "ATTEMPTS_MAX", 0):
+        expect(read(pair.scenario) is Answer.FAIL, Rule.READ_DAMAGE, "it does not fail")
+
+
+def _fail_a_strict_read(pair: Pair) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)
     pair.lose_secondary()
     pair.checker.plant(pair.primary, AT, 1)
-    expect(read(pair.scenario) is Answer.FAIL, Rule.READ_DAMAGE, "it does not fail")
+    read(pair.scenario)
+
+
+@case
+def strict_fails_a_mismatch_without_a_peer(pair: Pair) -> None:
+    _fail_a_strict_read(pair)
+    expect(pair.checker.reached["read lost"], Rule.READ_DAMAGE, "it does not fail")
+
+
+@case
+def strict_lists_a_mismatch_without_a_peer(pair: Pair) -> None:
+    _fail_a_strict_read(pair)
+    expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "a partial write would hide it")
+
+
+@case
+def a_returning_peer_heals_what_strict_has_listed(pair: Pair) -> None:
+    _fail_a_strict_read(pair)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect_healed(pair.primary)
 
 
 @case

@@ -34,9 +34,15 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ACCUSED,
     ),
     _bug(
-        "strict-serves-without-a-peer",
-        "strict_fails_a_mismatch_without_a_peer",
+        "strict-serves-an-unresolved-mismatch",
+        "strict_fails_a_mismatch_that_no_check_resolves",
         Edit("CheckedReads.judge", "is ReadCheck.STRICT", "is ReadCheck.OFF"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "strict-lists-no-mismatch",
+        "strict_lists_a_mismatch_without_a_peer",
+        Edit("CheckedReads._revise", "self._lists_unhealed", "False"),
         Rule.READ_DAMAGE,
     ),
     _bug(
