@@ -127,7 +127,8 @@ def apply(
                 if not _compare_replicas(target, *plan.unchecked_range(), comparing):
                     warn(_uncompared(volume))
                 plan.overwrite(_listed_ranges(target))
-                plan.trust_unchecked()
+                with _reading(target, undo) as old:
+                    plan.trust_unchecked(old, comparing)
             replaced_bytes = plan.replaced_bytes + plan.unchecked_bytes
             # Beside other data, zeroes are data too.
             if only_blank and (replaced_bytes or (plan.meets_data and any(plan.needs))):
@@ -398,8 +399,17 @@ class RestorePlan:
         chunk_bytes = self._store.chunk_bytes
         return first * chunk_bytes, (last - first) * chunk_bytes + self._length_of(last)
 
-    def trust_unchecked(self) -> None:
-        """Leave those bytes as they are."""
+    def trust_unchecked(self, old: Source, progress: Progress) -> None:
+        """Leave those bytes as they are, unless they have changed since the comparison.
+
+        A heal may have given them another replica's newer data, and then no difference is listed.
+        """
+        store = self._store
+        total_bytes = self.unchecked_bytes
+        for done, (number, name) in enumerate(self._names_of(self._unchecked), 1):
+            if self._digest(self._read(old, number)) != name[:DIGEST_BYTES]:
+                self.needs[number] = _OTHER
+            progress(done * store.chunk_bytes, total_bytes)
         self._unchecked = bytearray(len(self._unchecked))
 
     def unchecked_zeroes(self) -> Iterator[tuple[int, int]]:

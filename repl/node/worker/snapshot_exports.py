@@ -25,7 +25,7 @@ from repl.api.snapshots import export_description
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
 from repl.core.model.condemned import spans_within
-from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
+from repl.core.model.coverage import EXTENT_BYTES, EXTENT_SHIFT, Cover, Coverage, spans_in, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.snapshot_index import BACKUP, Snapshot, SnapshotIndex
 from repl.core.replication.zeroings import joined
@@ -211,15 +211,33 @@ class SnapshotExport:
             connection.reply(request, 0, result)
         connection.send_replies()
 
-    def _without_digests(self, request: StatusRequest) -> list[tuple[int, int]]:
-        """Return the extents of `NO_DIGEST`. No other thread may look at the coverage."""
+    def _without_digests(self, request: StatusRequest) -> list[tuple[int, int]] | Cover:
+        """Return the extents of `NO_DIGEST`, or the cover whose tables must tell them.
+
+        No other thread may look at the coverage.
+        """
         coverage = self._exports.engine.volume.coverage
+        offset, end = request.offset, request.offset + request.length
         if NO_DIGEST not in request.contexts.values() or not coverage.is_on:
             return [(request.length, STATE_DIRTY)]
-        extents = islice(coverage.uncovered.extents(request.offset, request.length), EXTENTS_MAX)
+        if (tabled := coverage.tabled.next_run(offset >> EXTENT_SHIFT, 1)) is not None:
+            if tabled[0] == offset >> EXTENT_SHIFT:
+                start = offset - offset % BLOCK_BYTES
+                return coverage.cover(start, min(end - start, HOLE_CHECKS_MAX * EXTENT_BYTES))
+            end = min(end, tabled[0] << EXTENT_SHIFT)
+        extents = islice(coverage.uncovered.extents(offset, end - offset), EXTENTS_MAX)
         return [(size, STATE_DIRTY if is_uncovered else 0) for size, is_uncovered in extents]
 
-    def _statuses(self, request: StatusRequest, bare: list[tuple[int, int]]) -> dict[int, Extents]:
+    def _without_valid_table(self, offset: int, cover: Cover) -> list[tuple[int, int]]:
+        """Return the extents of `NO_DIGEST` from `offset` on. A damaged table checks no read."""
+        valid = self._exports.engine.verify_host.expected(cover).valid
+        parts = [(span, 0) for span in spans_of(cover.offset, cover.length, valid)]
+        parts += [(span, STATE_DIRTY) for span in spans_of(cover.offset, cover.length, ~valid)]
+        return [(sum(span) - max(span[0], offset), flags) for span, flags in sorted(parts)]
+
+    def _statuses(
+        self, request: StatusRequest, bare: list[tuple[int, int]] | Cover
+    ) -> dict[int, Extents]:
         count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
         offset, length = request.offset, request.length
         statuses: dict[int, Extents] = {}
@@ -228,7 +246,7 @@ class SnapshotExport:
                 parts = reading.holes(self._area, self.snapshot.id, offset, length)
                 found = [(size, HOLE if is_hole else 0) for size, is_hole in parts]
             elif name == NO_DIGEST:
-                found = bare
+                found = self._without_valid_table(offset, bare) if isinstance(bare, Cover) else bare
             else:
                 found = self._dirty(name.removeprefix(DIRTY_BITMAP_PREFIX), offset, length)
             statuses[context] = found[:count_max]

@@ -12,6 +12,7 @@ from repl.api.client import Client
 from repl.backup.access import resolve
 from repl.backup.restoring.apply import Target, apply
 from repl.backup.taking.snapshot import SnapshotSource
+from repl.disk.replica.digests import TABLE_BYTES, TABLES_OFFSET
 from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
 from tests.e2e.disks.test_lost_blocks import WITHOUT_DIGESTS
 from tests.e2e.snapshots.steps import connected
@@ -176,6 +177,12 @@ def new_store(pair):
     return store
 
 
+def restore_in_this_process(pair, backup_id):
+    client = Client(str(pair.alpha.control))
+    store = resolve(client, str(pair.folder / "store"), str(pair.folder / "key"), "").open()
+    apply(store, store.manifest(backup_id), Target.of(client, "r0"))
+
+
 @slow
 @default_cache_only
 def test_the_next_backup_has_the_zeroing_of_a_hole_by_a_primary_without_digests(small_pair):
@@ -223,10 +230,7 @@ def test_a_restore_keeps_a_hole_that_is_healed_while_it_compares(small_pair, mon
         verify(alpha, "--heal")
 
     monkeypatch.setattr(SnapshotSource, "data", find_data_and_heal)
-    client = Client(str(alpha.control))
-    folder = small_pair.folder
-    store = resolve(client, str(folder / "store"), str(folder / "key"), "").open()
-    apply(store, store.manifest(made["id"]), Target.of(client, "r0"))
+    restore_in_this_process(small_pair, made["id"])
     assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
@@ -277,6 +281,25 @@ def test_a_switch_does_not_undo_a_restore_where_the_disk_has_lost_the_latest_wri
     assert read(small_pair.beta, UNSAMPLED) == block_at(0)
 
 
+@slow
+@default_cache_only
+def test_a_heal_does_not_undo_a_restore_where_the_primary_has_a_damaged_table(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    store = new_store(small_pair)
+    made = backup(alpha, "create", "r0", *store)
+    write(alpha, UNSAMPLED, block_at(0))
+    verify(alpha)
+    wait_covered(*small_pair.nodes)
+    damage(alpha, UNSAMPLED, block_at(UNSAMPLED))
+    with (alpha.state_dir / "digests/r0").open("r+b") as file:
+        file.seek(TABLES_OFFSET + UNSAMPLED // MIB * TABLE_BYTES)
+        file.write(b"rot")
+    backup(alpha, "restore", *store, made["id"], "--volume=r0", "--confirm=r0")
+    alpha.ctl_ok("verify", "r0", "--heal")
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
 def start_with_little_snapshot_space(pair):
     start_with_digests_only_on_beta(pair)
     restore = lose_a_write_after_a_backup(pair, block_at(0))
@@ -291,6 +314,20 @@ def start_with_little_snapshot_space(pair):
 def test_a_restore_without_space_to_write_equal_data_compares_the_replicas(small_pair):
     backup(small_pair.alpha, *start_with_little_snapshot_space(small_pair))
     assert block_of(small_pair.beta, UNSAMPLED) == block_at(0)
+
+
+@slow
+@default_cache_only
+def test_a_restore_without_that_space_writes_what_is_healed_meanwhile(small_pair, monkeypatch):
+    *_, backup_id, _, _ = start_with_little_snapshot_space(small_pair)
+
+    def heal_and_find_no_room(_target, _plan):
+        verify(small_pair.alpha, "--heal")
+        return False
+
+    monkeypatch.setattr("repl.backup.restoring.apply._has_room_to_rewrite", heal_and_find_no_room)
+    restore_in_this_process(small_pair, backup_id)
+    assert read(small_pair.alpha, UNSAMPLED) == block_at(0)
 
 
 @slow
@@ -334,6 +371,37 @@ def test_strict_fails_only_the_mismatch_while_the_peer_is_away(small_pair):
     damage(alpha, UNSAMPLED)
     assert_unreadable(alpha, UNSAMPLED)
     assert read(alpha, 0, MIB) == DATA[:MIB]
+
+
+def fail_a_strict_read_alone(pair):
+    set_read_check(pair, "strict")
+    start_covered(pair)
+    wait_cold(*pair.nodes)
+    lose_beta(pair)
+    damage(pair.alpha, UNSAMPLED)
+    assert_unreadable(pair.alpha, UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_a_partial_write_does_not_hide_the_damage_that_a_strict_read_has_found(small_pair):
+    fail_a_strict_read_alone(small_pair)
+    with contextlib.suppress(libnbd.load().Error):
+        write(small_pair.alpha, UNSAMPLED + 512, block_at(UNSAMPLED)[512:1024])
+    small_pair.beta.start()
+    small_pair.wait_in_sync()
+    assert read(small_pair.alpha, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_a_crash_does_not_hide_the_damage_that_a_strict_read_has_found(small_pair):
+    alpha = small_pair.alpha
+    fail_a_strict_read_alone(small_pair)
+    write(alpha, UNSAMPLED + BLOCK, block_at(0))
+    alpha.kill()
+    small_pair.start_in_sync(primary=alpha)
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
 @slow
