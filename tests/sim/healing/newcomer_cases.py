@@ -28,6 +28,7 @@ from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.work import OFF
 from tests.sim.ledger import OpKind
 from tests.sim.node import Node
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.verifying.seeds import run_order
 from tests.sim.violation import Rule, Violation
 
@@ -102,6 +103,17 @@ def a_client_trims_a_part_of_the_block(move: Zeroed) -> None:
 @case
 def a_client_writes_the_whole_block(move: Zeroed) -> None:
     move.change(OpKind.WRITE, BLOCK_BYTES)
+    move.expect_equal_copy()
+
+
+@case
+def a_snapshot_is_taken(move: Zeroed) -> None:
+    verdicts = snapshots.take(move.staying, "during")
+    move.pair.until(lambda: verdicts)
+    move.pair.scenario.run(5.0)
+    if move.newcomer.core.snapshots.index.snapshots:
+        raise Violation(Rule.SPREAD, f"a snapshot on {move.newcomer.name} shares its zeroes")
+    move.repair_from(move.staying)
     move.expect_equal_copy()
 
 
@@ -547,7 +559,8 @@ def a_repair_takes_the_kept_copy_from_the_newcomer(move: Copied) -> None:
 
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
-    with paired(features=("moves",)) as pair:
+    snapshot_bytes = 8 << 20 if CASES.get(name) is a_snapshot_is_taken else 0
+    with paired(snapshot_bytes, features=("moves",)) as pair:
         if name in REBUILDS:
             REBUILDS[name](Rebuild(pair))
         elif name in COPIES:

@@ -1826,6 +1826,15 @@ MUTANTS: tuple[Mutant, ...] = (
         cases="tests.sim.healing.newcomer_cases",
     ),
     mutant(
+        "cut-a-snapshot-of-a-newcomers-zeroes",
+        "Cuts._equal_newcomer",
+        "extra.source.zeroed_chunks",
+        "False",
+        Rule.SPREAD,
+        case="a_snapshot_is_taken",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
+    mutant(
         "forget-the-zeroes-of-a-newcomer-in-a-crash",
         "Moves.on_opened",
         "guards.ranges_of(record.guarded)",
