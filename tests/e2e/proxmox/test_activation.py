@@ -322,6 +322,16 @@ def test_such_a_guest_does_not_start_while_its_former_qemu_can_write(site, alpha
 
 
 @pytest.mark.slow
+def test_nor_is_the_disk_plugged_into_a_running_guest(site, alpha, guest, disk):
+    beta = replace(site.storage("beta"), caller="plug")
+    drive = f"scsi1: repl:{disk}\n"
+    with opened(alpha.path(disk)), opened(beta.activate(disk, migrated_from="alpha")):
+        site.place(guest, "beta", lock="migrate", config=drive)
+        site.place(site.new_guest(), "beta", config=f"[PENDING]\n{drive}")
+        assert refusal(beta.activate, disk).code == "VOLUME_HELD"
+
+
+@pytest.mark.slow
 def test_a_backup_after_a_failed_migration_fences_the_target_but_not_the_guest(site, alpha, disk):
     with opened(alpha.path(disk)) as source:
         site.storage("beta").activate(disk, migrated_from="alpha")

@@ -898,17 +898,18 @@ sub acquire ($daemon, $disk) {
 }
 
 # The lock outlasts a failed migration. A guest that runs has the device open, but so may another
-# program. No guest starts beside another holder, on whose node its former QEMU may still write.
+# program. No guest opens the disk beside another holder, on whose node a former QEMU may write.
 sub needs_both_holds ($daemon, $disk, @others) {
     my $is_start = is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
+    my $is_hot_plug = is_called_by(qr/\APVE::QemuServer::vmconfig_update_disk\z/);
     my @users = users_of($disk);
 
     # Proxmox has checked that the guest which it starts does not run.
     return 0 if $is_start && @users == 1;
     return 0 if detach_if_unused($daemon, volume_of($disk));
-    return 1 if !$is_start;
+    return 1 if !$is_start && !$is_hot_plug;
     my $what = "$disk->{volname} is also held by $others[0]{node}.";
-    my $why = 'several guests share it, and one of them is locked for a migration';
+    my $why = 'a guest that uses it is locked for a migration';
     my $next = 'wait for that migration to end, or if it has failed, run qm unlock for its guest';
     return fail('VOLUME_HELD', $what, $why, $next);
 }
