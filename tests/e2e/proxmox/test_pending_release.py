@@ -1,12 +1,14 @@
 """Proxmox deactivates a disk only once. The daemon completes a release that could not finish."""
 
 import contextlib
+import os
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
 from tests.e2e.holder.scene import DEADLINE_S
-from tests.e2e.proxmox.scene import opened, read, refusal, write, write_to
+from tests.e2e.proxmox.scene import opened, paused_at, read, refusal, write, write_to
 from tests.support.attached import frozen
 from tests.support.daemon import wait_for
 from tests.support.listing import wait_healthy
@@ -103,3 +105,24 @@ def test_an_import_does_not_read_the_cache_from_before_a_migration(site, alpha, 
 @pytest.mark.usefixtures("left_open")
 def test_nor_does_it_read_that_while_the_guest_runs_on_the_other_node(alpha, disk):
     assert refusal(replace(alpha, caller="import").path, disk).code == "VOLUME_HELD"
+
+
+@pytest.mark.slow
+def test_nor_if_an_earlier_request_to_that_pvedaemon_has_created_the_disk(site, alpha, guest):
+    pvedaemon = replace(alpha, caller="import", process="priv")
+    beta = site.storage("beta")
+    disk = f"vm-{guest}-disk-0"
+    fifo = alpha.lock_folder / f"{disk}.fifo"
+    os.mkfifo(fifo)
+    steps = ["return", str(fifo), ["path", alpha.config, disk, alpha.name]]
+    creation = ("alloc_image", guest, "raw", None, 4096)
+    with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as program:
+        requests = thread.submit(pvedaemon.on_storage, *creation, then=steps)
+        with paused_at(fifo):
+            program.enter_context(opened(alpha.activate(disk)))
+            read(alpha.path(disk))
+            write(beta.activate(disk, migrated_from="alpha"), b"by beta")
+            refusal(alpha.deactivate, disk)
+            beta.deactivate(disk)
+        requests.result()
+        assert read(alpha.path(disk)) == b"by beta"

@@ -21,8 +21,8 @@ use List::Util qw(any first max min uniq);
 
 use PVE::INotify;
 use PVE::Storage::Custom::Repl::Copies qw(
-    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
-    refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_being_filled
+    is_task refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
 );
 use PVE::Storage::Custom::Repl::Daemon qw(
     checked fail has_code is_interruption number open_device patiently refuse_old_daemon unless_code
@@ -265,7 +265,7 @@ sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
 # stayed open since a migration would serve them its old cache. Without a device, they fail.
 sub must_activate ($daemon, $disk) {
     return ($copier_of{ $disk->{volid} } // 0) == $$ if is_base($disk->{volname});
-    return 0 if is_new($disk) || !is_called_by(qr/\Acreate_disks\z/);
+    return 0 if is_being_filled($disk->{volid}) || !is_called_by(qr/\Acreate_disks\z/);
     return $daemon->has_device(volume_of($disk));
 }
 

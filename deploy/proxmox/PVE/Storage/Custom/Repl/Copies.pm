@@ -20,8 +20,8 @@ use PVE::Storage::Custom::Repl::Daemon qw(fail open_device);
 use PVE::Storage::Custom::Repl::Guests qw(lock_of qemu_pid_of unsafe_source_of);
 
 our @EXPORT_OK = qw(
-    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_task
-    refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
+    check_at_end_of check_at_end_of_block confirm_copy expect_rewrite forget_copy is_being_filled
+    is_task refuse_lost_rewrite sync_rewrite watch_copy watch_with_ram
 );
 
 # By process and disk, because a forked task inherits this. Each has its `disk` and its `path`, and
@@ -63,6 +63,12 @@ sub is_task () {
     return 1 if PVE::RESTEnvironment->is_worker();
     my $environment = eval { PVE::RESTEnvironment->get() };
     return $environment && $environment->{type} eq 'cli';
+}
+
+# Return whether this task, or pvedaemon's present request, has activated the disk for a copy.
+sub is_being_filled ($volid) {
+    my $copy = $copies{$$}{$volid} or return 0;
+    return defined($copy->{device} // $copy->{scfg});
 }
 
 sub forget_copy ($volid) {
