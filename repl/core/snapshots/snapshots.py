@@ -314,10 +314,13 @@ class Snapshots(Feature):
 
     # Deleting.
 
+    def find_to_delete(self, name: str) -> Snapshot | None:
+        # One that only an absent peer holds keeps its name from being used, so it can be deleted.
+        return self.exchange.find(name) or self.exchange.find(name, also_stale=True)
+
     def delete(self, number: int, name: str) -> None:
         """Delete a snapshot on both nodes. A peer that is away deletes it when it returns."""
-        # One that only an absent peer holds keeps its name from being used, so it can be deleted.
-        snapshot = self.exchange.find(name) or self.exchange.find(name, also_stale=True)
+        snapshot = self.find_to_delete(name)
         if not (verdict := self._judge_deletion(name, snapshot)).ok or snapshot is None:
             self._volume.answer(number, verdict)
             return

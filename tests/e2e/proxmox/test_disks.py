@@ -431,6 +431,20 @@ def test_but_not_an_operators_snapshot_with_that_name(site, alpha):
 
 
 @pytest.mark.slow
+def test_nor_does_the_removal_of_a_backups_snapshot_delete_the_operators(site, alpha):
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    config = f"rootfs: repl:{disk}\n\n[vzdump]\nrootfs: repl:{disk}\nsnaptime: 1700000000\n"
+    site.place(guest, "alpha", config=config, kind="lxc")
+    backup = replace(alpha, caller="vzdump")
+    backup.on_disk("volume_snapshot", disk, "vzdump")
+    site.nodes["alpha"].ctl_ok("snapshot", "delete", disk, "vzdump")
+    site.nodes["alpha"].ctl_ok("snapshot", "create", disk, "vzdump")
+    backup.on_disk("volume_snapshot_delete", disk, "vzdump")
+    assert site.snapshots(disk) == ["vzdump"]
+
+
+@pytest.mark.slow
 def test_nor_that_of_another_container_which_shares_the_disk(site, alpha):
     disk = alpha.alloc(site.new_guest())
     backup = replace(alpha, caller="vzdump")

@@ -87,6 +87,29 @@ def test_so_does_a_snapshots_deletion_that_has_begun_without_etcd(suspended):
         assert site.snapshots(disk) == ["first"]
 
 
+@pytest.mark.parametrize("node", ["alpha", "beta", "gamma"])
+@pytest.mark.parametrize(
+    ("method", "replicas"), [("volume_snapshot", 3), ("volume_snapshot_delete", 2)]
+)
+def test_a_backup_deletes_no_snapshot_that_has_got_the_name_meanwhile(
+    site, alpha, guest, suspended, node, method, replicas
+):
+    disk = replace(alpha, options=alpha.options | {"repl-replicas": replicas}).alloc(guest)
+    wait_healthy(site.nodes["alpha"], disk)
+    backup = replace(site.storage(node), caller="vzdump")
+    backup.on_disk("volume_snapshot", disk, "vzdump")
+    call = (method, backup.config, backup.name, disk, "vzdump")
+    with suspended(backup, "snapshot-delete", *call):
+        ctl(site.nodes["alpha"], "snapshot", "delete", disk, "vzdump")
+        ctl(site.nodes["alpha"], "snapshot", "create", disk, "vzdump")
+        operators = snapshot_ids(site, disk)
+    assert snapshot_ids(site, disk) == operators
+
+
+def snapshot_ids(site, disk):
+    return [each["id"] for each in ctl(site.nodes["alpha"], "snapshot", "list", disk)["snapshots"]]
+
+
 def test_an_import_whose_stream_breaks_does_not_delete_its_repetition(site, alpha, guest, fifo):
     beta = site.storage("beta")
     site.place(guest, "gamma", lock="migrate")

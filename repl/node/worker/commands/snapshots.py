@@ -22,7 +22,7 @@ from repl.api.commands import (
 )
 from repl.core import actions
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.snapshot_index import BACKUP, RESTORED
+from repl.core.model.snapshot_index import BACKUP, RESTORED, Snapshot
 from repl.core.model.verdict import Verdict, refused
 from repl.disk.replica.snapshots import reading
 from repl.messages.errors import Refused
@@ -182,6 +182,15 @@ async def release(call: Call, command: SnapshotRelease) -> JsonObject:
     return require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
 
 
+def _require_meant(
+    call: Call, command: SnapshotDelete | SnapshotRollback, target: Snapshot | None
+) -> None:
+    """Raise NoSuchThing if the name has passed from the caller's snapshot to another one."""
+    if command.meant and target is not None:
+        subject, listing = f"Snapshot {command.name}", f"replctl snapshot list {call.served.name}"
+        require_meant_part(command.meant, f"{target.id:016x}", subject, listing)
+
+
 @handles(SnapshotDelete)
 async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
     # An update may replace it.
@@ -192,11 +201,14 @@ async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
             f"it goes with the next backup, or with:  replctl backup activate {call.served.name}",
             code="SNAPSHOT_IN_USE",
         )
+
+    async def attempt() -> Verdict:
+        _require_meant(call, command, call.volume.snapshots.find_to_delete(command.name))
+        return await call.ask(actions.DeleteSnapshot(command.name))
+
     # A client that has just disconnected may not have been noticed yet, here or on the peer.
     is_transient = {"VOLUME_BUSY", "SNAPSHOT_IN_USE"}.__contains__
-    verdict = await retry(
-        lambda: call.ask(actions.DeleteSnapshot(command.name)), is_transient=is_transient
-    )
+    verdict = await retry(attempt, is_transient=is_transient)
     return require_granted(f"Cannot delete that snapshot of {call.served.name}", verdict)
 
 
@@ -221,9 +233,7 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     served, what = call.served, f"Cannot roll {call.served.name} back"
     undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
     action = actions.RollBack(command.name, command.abandon, undo_name)
-    if command.meant and (target := call.volume.snapshots.find(command.name)) is not None:
-        subject, listing = f"Snapshot {command.name}", f"replctl snapshot list {served.name}"
-        require_meant_part(command.meant, f"{target.id:016x}", subject, listing)
+    _require_meant(call, command, call.volume.snapshots.find(command.name))
     if command.dry_run:
         rehearsal = actions.RehearseRollBack(action)
         result = require_granted(what, await retry(lambda: call.ask(rehearsal)))

@@ -594,7 +594,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @)
     my $daemon = daemon($scfg);
     my $disk = current_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
-    $daemon->note_source_id(snapshot_to_read($daemon, $disk, $snapname)->{id}) if $snapname;
+    $daemon->note_snapshot_id(snapshot_to_read($daemon, $disk, $snapname)->{id}) if $snapname;
     my $name = $class->name_for_guest($class->find_free_diskname($storeid, $scfg, $vmid), $vmid);
     my $snapshot = $snapname || take_temporary($daemon, $volume, 'clone');
     my $source = with_snapshot($volume, $snapshot);
@@ -1163,7 +1163,8 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     my @earlier_ids = ids_named($daemon, $volume, $name);
-    remove_snapshot($daemon, $volume, $name) if is_left_by_backup($disk, $name, @earlier_ids);
+    my $left_id = left_by_backup($disk, $name, @earlier_ids);
+    remove_snapshot($daemon, $volume, $name, $left_id) if $left_id;
     my $has_device = $daemon->has_device($volume);
     my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
 
@@ -1185,11 +1186,12 @@ sub ids_named ($daemon, $volume, $name) {
 
 # If a container's backup cannot delete its snapshot, the next one tries once more, and then forgets
 # it. All later ones would fail for its name. Another container that shares the disk may need it.
-sub is_left_by_backup ($disk, $name, @ids) {
-    return 0 if $name ne 'vzdump' || !is_called_by(qr/\APVE::VZDump::LXC::/);
-    my ($recorded_id) = recorded_snapshot($disk->{volid}, $name) or return 0;
+# Return the one of these ids that a backup may delete, or ''.
+sub left_by_backup ($disk, $name, @ids) {
+    return '' if $name ne 'vzdump' || !is_called_by(qr/\APVE::VZDump::LXC::/);
+    my ($recorded_id) = recorded_snapshot($disk->{volid}, $name) or return '';
     my @sections = snapshot_sections($disk, $name);
-    return @sections <= 1 && any { $_ eq $recorded_id } @ids;
+    return @sections <= 1 && (any { $_ eq $recorded_id } @ids) ? $recorded_id : '';
 }
 
 # The snapshot is complete, so only the check of `require_snapshot` is lost without its record.
@@ -1227,18 +1229,28 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $daemon = daemon($scfg);
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
     my $name = snapshot_name($snapname);
+    my $volume = volume_of($disk);
     await_primary($daemon, $disk);
-    remove_snapshot($daemon, volume_of($disk), $name);
+    my $id = meant_id($disk, $name);
+    my @ids = ids_named($daemon, $volume, $name);
+
+    # An error would leave the guest locked. The record stays, in case this listing lags.
+    if ($id && @ids && !any { $_ eq $id } @ids) {
+        warn "repl: $volume\@$name stays, because it is not the snapshot that Proxmox has taken. "
+            . "To delete it:  replctl snapshot delete $volume $name\n";
+        return;
+    }
+    remove_snapshot($daemon, $volume, $name, $id);
     record_snapshot($disk->{volid}, $name);
     return;
 }
 
 # Delete a snapshot, if it exists, and the devices that Proxmox has left of it on any node.
-sub remove_snapshot ($daemon, $volume, $name) {
+sub remove_snapshot ($daemon, $volume, $name, $id) {
 
     # A container's backup deletes its snapshot without deactivating it.
     detach($daemon, with_snapshot($volume, $name));
-    my $delete = sub { delete_snapshot($daemon, $volume, $name); 1 };
+    my $delete = sub { delete_snapshot($daemon, $volume, $name, $id); 1 };
     return if unless_code(['SNAPSHOT_IN_USE'], $delete);
     await_copies($daemon, $volume);
     detach_snapshots($daemon, $volume, $name);
@@ -1246,7 +1258,9 @@ sub remove_snapshot ($daemon, $volume, $name) {
     return;
 }
 
-sub delete_snapshot ($daemon, $volume, $name) {
+# With an id, the daemon refuses to delete another snapshot that has the name.
+sub delete_snapshot ($daemon, $volume, $name, $id = '') {
+    $daemon->note_snapshot_id($id);
     my $delete = sub { $daemon->post("volumes/$volume/snapshot-delete", name => $name) };
     return unless_code(['NO_SUCH_SNAPSHOT'], $delete);
 }
@@ -1309,7 +1323,7 @@ sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
     vacate($daemon, $disk);
-    $daemon->note_source_id(require_snapshot($daemon, $disk, $name)->{id});
+    $daemon->note_snapshot_id(require_snapshot($daemon, $disk, $name)->{id});
 
     # Unlike the name, the ticket cannot begin a second rollback. Release 0.5 gives none.
     my $result = {};

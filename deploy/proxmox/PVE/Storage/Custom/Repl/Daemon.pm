@@ -198,14 +198,14 @@ sub binding_of ($self, $route, $source = undef) {
     my ($name) = $source ? $source =~ /\A([^@]+)/ : $route =~ m{\Avolumes/([^/]+)/};
     return '' if !$name;
     my $id = $self->{ids}{$name} or return '';
-    my $reads_snapshot = $source || $route =~ m{/snapshot-rollback\z};
-    my $snapshot_id = $reads_snapshot && $self->{source_id} ? " $self->{source_id}" : '';
+    my $names_snapshot = $source || $route =~ m{/snapshot-(?:delete|rollback)\z};
+    my $snapshot_id = $names_snapshot && $self->{snapshot_id} ? " $self->{snapshot_id}" : '';
     return "Repl-Volume: $name entry_id $id$snapshot_id\r\n";
 }
 
-# Have a creation or a rollback read only the snapshot with this id.
-sub note_source_id ($self, $id) {
-    $self->{source_id} = $id;
+# Have a creation, a rollback or a deletion use only the snapshot with this id, or any for ''.
+sub note_snapshot_id ($self, $id) {
+    $self->{snapshot_id} = $id;
     return;
 }
 
