@@ -53,11 +53,15 @@ def is_mounted(site: Site) -> bool:
 
 def mount_of(site: Site) -> Mount | None:
     """Return a mount of the volume's working device. It touches neither of them."""
+    found = _mounts_of(site)
+    return mounts.at(found, site.directory) or next(iter(found), None)
+
+
+def _mounts_of(site: Site) -> list[Mount]:
     record = site.attachment()
     if record is None or not record.device or not record.guardian.alive:
-        return None
-    found = list(filter(stack.bottom(record.device).carries, Host().mounts()))
-    return mounts.at(found, site.directory) or next(iter(found), None)
+        return []
+    return list(filter(stack.bottom(record.device).carries, Host().mounts()))
 
 
 class MountService(AttachedService):
@@ -66,6 +70,8 @@ class MountService(AttachedService):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         super().__init__(settings, site)
         self._directory = settings.words[0]
+        #: The directory's real path, from a start until the next stop.
+        self._point = ""
         #: The last check found files in the bare directory.
         self._has_files = False
         #: Whether the directory was immutable before the start. None until a start.
@@ -130,7 +136,9 @@ class MountService(AttachedService):
         if self._site.attachment() is None:
             await self._protect()
         hides_files = self._has_files and not is_mounted(self._site)
-        is_adopted = not (await self._mount()).get("attached")
+        mounted = await self._mount()
+        self._point = mounted["directory"]
+        is_adopted = not mounted.get("attached")
         if hides_files:
             text = f"{self._directory} was not empty; the mount hides files that are not replicated"
             self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
@@ -193,6 +201,7 @@ class MountService(AttachedService):
     async def stop(self) -> None:
         if self._site.attachment() is not None:
             await self._take_down()
+        self._point = ""
         if self.is_outlived:
             await self._protect()  # a mount that an operator has made has no protection yet
         else:
@@ -219,7 +228,8 @@ class MountService(AttachedService):
         return None
 
     async def _take_down(self) -> None:
-        is_left = self._is_left()
+        is_left = self._is_left() or self._has_left_directory()
+        self._point = ""
         # A filesystem that is lost or broken is of no use to its holders either.
         self.must_force |= not self._is_cut_off and (is_left or bool(await self._why_broken()))
         try:
@@ -236,8 +246,12 @@ class MountService(AttachedService):
         record = self._site.attachment()
         return record is not None and record.made_by == "mount" and not is_mounted(self._site)
 
+    def _has_left_directory(self) -> bool:
+        """Return whether the mount that was started is gone. A bind mount of it may remain."""
+        return bool(self._point) and mounts.at(_mounts_of(self._site), self._point) is None
+
     async def why_lost(self) -> str:
-        if not is_mounted(self._site):
+        if not is_mounted(self._site) or self._has_left_directory():
             return f"{self._directory} is no longer mounted"
         return await self._why_broken()
 
