@@ -22,6 +22,15 @@ async def presence_of(service: Service) -> Presence:
         return Presence.UNKNOWN
 
 
+async def why_lost(service: Service) -> str:
+    """Return why a started service no longer runs; "" if it does, or that cannot be found out."""
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
+            return await service.why_lost()
+    except OSError:  # the timeout too
+        return ""
+
+
 async def close_quietly(service: Service) -> None:
     with contextlib.suppress(ReplError):
         await limited(service, "stop", service.close(), CHECK_TIMEOUT_S)

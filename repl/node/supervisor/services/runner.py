@@ -28,7 +28,13 @@ from repl.messages.errors import ReplError
 from repl.messages.steps import Advice, Step
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.calls import CHECK_TIMEOUT_S, close_quietly, limited, presence_of
+from repl.node.supervisor.services.calls import (
+    CHECK_TIMEOUT_S,
+    close_quietly,
+    limited,
+    presence_of,
+    why_lost,
+)
 from repl.node.supervisor.services.entries import (
     attached_among,
     make_service,
@@ -513,8 +519,12 @@ class Runner:
         await self._stop_abandoned()
         if not await self._are_survivors_gone() or not await self._is_group_ready():
             return
-        for service in self.services:
-            if self.state_of(service) is not State.RUNNING and not await self._start(service):
+        for index, service in enumerate(self.services):
+            if self.state_of(service) is State.RUNNING:
+                continue
+            if not await self._is_data_there(self.services[:index]):
+                return
+            if not await self._start(service):
                 return
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
@@ -557,6 +567,14 @@ class Runner:
         except ReplError as error:
             self._give_up(due[-1], error)
             return False
+        return True
+
+    async def _is_data_there(self, earlier: list[Service]) -> bool:
+        """Have a lost mount or device restarted. Nothing watches it during a stop or a start."""
+        for each in attached_among(earlier):
+            if why := await why_lost(each):
+                self._on_loss(each, why, earlier[: earlier.index(each)])
+                return False
         return True
 
     async def _has_lost_device(self) -> bool:
@@ -765,10 +783,7 @@ class Runner:
         for index, service in enumerate(self.services):
             if not is_running():
                 return
-            why = ""
-            with contextlib.suppress(TimeoutError, OSError):  # the next look may work
-                async with asyncio.timeout(CHECK_TIMEOUT_S + service.settings.monitor_timeout_s):
-                    why = await service.why_lost()
+            why = await why_lost(service)
             # A service that waits for the volume is not to blame.
             if why and not await self._was_disturbed(began_s) and is_running():
                 self._on_loss(service, why, self.services[:index])

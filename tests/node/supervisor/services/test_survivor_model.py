@@ -65,6 +65,7 @@ class Program(Service):
     async def start(self):
         if self.has("start fails"):
             raise self.failure("start", "it is broken")
+        self.world.has_started_bare |= not self.world.is_mounted
         # What leaves no trace cannot be guarded.
         is_slow = self.has("start is slow") and self.world.is_seen
         self.world.alive.add(self.name)
@@ -123,7 +124,7 @@ class World:
         self.is_held_open = self.random.random() < 0.5
         self.site = Site("db", "a", folder / "s", 3, "", bool, bool, lambda *_, **__: None, folder)
         self.start = list(map(parse_service, LISTS[0]))
-        self.is_mounted = False
+        self.is_mounted = self.has_started_bare = False
         self.troubles, self.alive = set(), set()
         #: The programs that have outlived a mount, and those of them that have got another.
         self.stale, self.overwriters = set(), set()
@@ -243,10 +244,10 @@ def first_overwrite(folder):
         return await World(seed, folder).play()
 
     worlds = (asyncio.run(play(seed)) for seed in range(SEEDS))
-    return next((each.trace for each in worlds if each.overwriters), None)
+    return next((each.trace for each in worlds if each.overwriters or each.has_started_bare), None)
 
 
-def test_no_mount_appears_under_a_program_that_has_outlived_one(tmp_path):
+def test_no_program_starts_without_its_mount_or_gets_another(tmp_path):
     assert first_overwrite(tmp_path) is None
 
 
@@ -260,6 +261,14 @@ def test_the_model_finds_trust_in_a_stop_without_data(tmp_path, monkeypatch):
         return False
 
     monkeypatch.setattr(Runner, "_has_lost_data", never)
+    assert first_overwrite(tmp_path)
+
+
+def test_the_model_finds_a_start_without_the_mount(tmp_path, monkeypatch):
+    async def always(_runner, _earlier):
+        return True
+
+    monkeypatch.setattr(Runner, "_is_data_there", always)
     assert first_overwrite(tmp_path)
 
 

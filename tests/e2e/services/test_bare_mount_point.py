@@ -1,0 +1,71 @@
+"""A mount that is lost while its directory has an outdated copy, which no attribute protects."""
+
+import contextlib
+import shlex
+import subprocess
+
+import pytest
+
+from tests.e2e.services.test_ended_service import format_and_start
+from tests.support.attached import attaching_pair, mount_point
+from tests.support.daemon import wait_for
+from tests.support.services import Scripted, configure, wait_services
+
+pytestmark = pytest.mark.slow
+#: Each start adds a row, and then acknowledges it.
+PROGRAM = """#!/bin/sh
+here=$(dirname "$0")
+case $2 in
+    start) echo row >>"$1/rows" && sync "$1/rows" && echo row >>"$here/acked" && touch "$here/on" ;;
+    stop) while test -e "$here/slow"; do touch "$here/stops"; sleep 0.1; done ;;
+    monitor) test -e "$here/on" ;;
+esac
+"""
+
+
+@pytest.fixture
+def alpha():
+    with attaching_pair() as pair:
+        for node in pair.nodes:
+            words = shlex.join([str(node.folder / "server"), str(mount_point(node))])
+            server = {"service": f"command:{words}", "monitor": True}
+            configure(node, f"mount:{mount_point(node)}", server)
+            (node.folder / "server").write_text(PROGRAM)
+            (node.folder / "server").chmod(0o755)
+        pair.start_in_sync()
+        format_and_start(pair.alpha)
+        wait_services(pair.alpha, "running")
+        pair.alpha.ctl_ok("services", "stop", "r0")
+        (mount_point(pair.alpha) / "rows").touch()
+        pair.alpha.ctl_ok("services", "start", "r0")
+        yield pair.alpha
+
+
+def expect_all_rows_after_the_restart(node):
+    wait_for((node.folder / "on").exists, 60)
+    wait_for(mount_point(node).is_mount, 60)
+    wait_services(node, "running")
+    assert (mount_point(node) / "rows").read_text() == (node.folder / "acked").read_text()
+
+
+def test_program_does_not_start_on_a_mount_that_was_lost_during_its_stop(alpha):
+    (alpha.folder / "slow").touch()
+    (alpha.folder / "on").unlink()
+    wait_for((alpha.folder / "stops").exists)
+    alpha.ctl_ok("detach", "r0", "--force")
+    (alpha.folder / "slow").unlink()
+    expect_all_rows_after_the_restart(alpha)
+
+
+def test_bind_mount_does_not_pass_for_the_lost_mount(alpha):
+    export = alpha.folder / "export"
+    export.mkdir()
+    subprocess.run(["mount", "--bind", mount_point(alpha), export], check=True)
+    try:
+        subprocess.run(["umount", mount_point(alpha)], check=True)
+        (alpha.folder / "on").unlink()
+        wait_for((alpha.folder / "on").exists, 60)
+        assert mount_point(alpha).is_mount()
+        expect_all_rows_after_the_restart(alpha)
+    finally:
+        subprocess.run(["umount", export], check=False, capture_output=True)
