@@ -297,6 +297,18 @@ def test_a_failed_change_does_not_return_to_a_program_whose_successor_has_run(bl
     assert wait_for(blank.take_starts, DEADLINE_S) == ["volume"]
 
 
+def test_an_entry_that_dies_after_its_start_does_not_undo_a_later_program(blank):
+    blank.create(blank.mount, blank.app)
+    blank.take_starts()
+    helper = blank.nodes.folder / "commands/helper"
+    helper.write_text('#!/bin/sh\ntest "$1" != monitor\n')
+    helper.chmod(0o755)
+    dying = f'{{ service = "command:{helper}", monitor = true }}'
+    entries = [blank.mount, dying, f'{blank.app[:-1]} --data version-2"']
+    error = error_of(blank.alpha, "set", "r0", f"start=[{', '.join(entries)}]")
+    assert (error["code"], blank.take_starts()) == ("SERVICES_KEPT", [])
+
+
 def test_a_lineup_outlasts_a_crash_before_the_supervisor_has_heard_it(blank):
     blank.create(blank.app)
     blank.restart(blank.beta, has_etcd=False)

@@ -342,7 +342,11 @@ class Runner:
         former, earlier = self.trial.former, self.services[: self.services.index(service) + 1]
         if former is None or self.trial.outcome or all(e.settings in former for e in earlier):
             return False
-        self.trial.note_started([each.settings for each in earlier[:-1]])
+        # A service that dies after its start may be followed by programs that have run already.
+        later = self.services[len(earlier) :]
+        has_later_run = any(is_program(each) and each in self._started for each in later)
+        started = self.services if has_later_run else earlier[:-1]
+        self.trial.note_started([each.settings for each in started])
         if self.trial.is_final:
             return False
         if error.code == "UNFORMATTED" and not former:

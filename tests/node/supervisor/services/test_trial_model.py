@@ -32,6 +32,7 @@ ENTRIES = {
     "app": "unit:app",
     "successor": "unit:successor",
     "bad": "unit:bad",
+    "dying": "unit:dying",
     "ip": "ip:10.0.0.9/24",
     "badip": "ip:10.0.0.9/24 dev bad",
 }
@@ -42,6 +43,7 @@ FAILING = ["db bad", "badmount", "bad"]
 FAMILIES = [
     ["db app", "db successor", "db successor", "db successor", "db bad"],
     ["db app", "db successor", "db successor bad", "db app bad", "db bad successor", *FAILING],
+    ["db app", "db dying successor", "db dying successor", "db dying successor", "db dying"],
     ["db app", "subvol app", "subvol app bad", "subvol successor", "db app bad", *FAILING],
     ["db ip", "subvol ip", "subvol ip bad", "db ip bad", "db badip", *FAILING],
 ]
@@ -76,6 +78,9 @@ class Entry(Service):
 
     async def stop(self):
         pass
+
+    async def why_lost(self):
+        return "it has died" if self.name == ENTRIES["dying"] else ""
 
 
 class ModelRunner(Runner):
@@ -257,7 +262,7 @@ class World:
         return self.undone
 
 
-ORDINARY = ["change", "record", "fail_over"] * 2 + ["meet_etcd", "crash", "lack", "retry", "look"]
+ORDINARY = ["change", "record", "fail_over", "look"] * 2 + ["meet_etcd", "crash", "lack", "retry"]
 
 
 @pytest.fixture(autouse=True)
