@@ -44,11 +44,12 @@ def unprotect(directory: str) -> None:
     _change(directory, is_immutable=False)
 
 
-def protect_covered(point: str, spared: Collection[str]) -> None:
+def protect_covered(point: str, spared: Collection[str] = (), *, marks: bool = True) -> None:
     """Set the attribute on the empty directory that a mount hides, and mark it as repl's own.
 
     Like `protect_if_bare`, it does nothing where that is not possible.
     spared: the "major:minor" of filesystems whose directories are left alone.
+    marks: false if the caller clears the attribute itself, so that no unmount may.
     """
     if _KUBELET_PATH.search(point):
         return
@@ -58,9 +59,9 @@ def protect_covered(point: str, spared: Collection[str]) -> None:
         flags = _flags_of(descriptor)
         if flags & _IMMUTABLE:
             return
-        # An immutable directory accepts no extended attribute.
-        with contextlib.suppress(OSError):
-            os.setxattr(descriptor, _MARK, b"")
+        if marks:  # an immutable directory accepts no extended attribute
+            with contextlib.suppress(OSError):
+                os.setxattr(descriptor, _MARK, b"")
         _set_flags(descriptor, flags | _IMMUTABLE)
 
 

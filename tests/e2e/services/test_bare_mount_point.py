@@ -1,6 +1,5 @@
-"""A mount that is lost while its directory has an outdated copy, which no attribute protects."""
+"""A mount that is lost under its services. No attribute protects a directory that has files."""
 
-import contextlib
 import shlex
 import subprocess
 
@@ -9,7 +8,7 @@ import pytest
 from tests.e2e.services.test_ended_service import format_and_start
 from tests.support.attached import attaching_pair, mount_point
 from tests.support.daemon import wait_for
-from tests.support.services import Scripted, configure, wait_services
+from tests.support.services import configure, wait_services
 
 pytestmark = pytest.mark.slow
 #: Each start adds a row, and then acknowledges it.
@@ -69,3 +68,28 @@ def test_bind_mount_does_not_pass_for_the_lost_mount(alpha):
         expect_all_rows_after_the_restart(alpha)
     finally:
         subprocess.run(["umount", export], check=False, capture_output=True)
+
+
+@pytest.fixture
+def adopted(alpha):
+    """The services run on an operator's mount of the empty directory."""
+    alpha.ctl_ok("services", "stop", "r0")
+    (mount_point(alpha) / "rows").unlink()
+    alpha.ctl_ok("mount", "r0", str(mount_point(alpha)))
+    alpha.ctl_ok("services", "start", "r0")
+    return alpha
+
+
+def test_directory_under_an_adopted_mount_refuses_writes(adopted):
+    (adopted.folder / "slow").touch()  # so that the mount does not return
+    subprocess.run(["umount", "--lazy", mount_point(adopted)], check=True)
+    try:
+        with pytest.raises(PermissionError):
+            (mount_point(adopted) / "stray").touch()
+    finally:
+        (adopted.folder / "slow").unlink()
+
+
+def test_directory_under_an_adopted_mount_is_writable_after_the_stop(adopted):
+    adopted.ctl_ok("services", "stop", "r0")
+    (mount_point(adopted) / "stray").touch()

@@ -21,7 +21,7 @@ from repl.api.jobs import (
 )
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host, tool_missing
-from repl.attach.host.immutable import protect_if_bare, unprotect
+from repl.attach.host.immutable import protect_covered, protect_if_bare, unprotect
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
 from repl.attach.mount.mount import check_options
@@ -138,6 +138,7 @@ class MountService(AttachedService):
         hides_files = self._has_files and not is_mounted(self._site)
         mounted = await self._mount()
         self._point = mounted["directory"]
+        await self._protect_covered()
         is_adopted = not mounted.get("attached")
         if hides_files:
             text = f"{self._directory} was not empty; the mount hides files that are not replicated"
@@ -203,7 +204,7 @@ class MountService(AttachedService):
             await self._take_down()
         self._point = ""
         if self.is_outlived:
-            await self._protect()  # a mount that an operator has made has no protection yet
+            await self._protect()  # its start may have ended before it got that far
         else:
             await self._unprotect()
 
@@ -215,6 +216,13 @@ class MountService(AttachedService):
         was_immutable = await self._change_attribute(protect_if_bare)
         if self._was_immutable is None:
             self._was_immutable = bool(was_immutable)
+
+    async def _protect_covered(self) -> None:
+        """Protect the directory under a mount, if the start has found the volume attached."""
+        if self._was_immutable is None:
+            self._was_immutable = False
+            point = self._point
+            await self._change_attribute(lambda _directory: protect_covered(point, marks=False))
 
     async def _unprotect(self) -> None:
         was_immutable, self._was_immutable = self._was_immutable, None
