@@ -577,7 +577,7 @@ class SnapshotExport(
     Command,
     verb="snapshot-export",
     route="",
-    result="id size_bytes older doubted suspect",
+    result="id size_bytes older doubted suspect kind",
     timeout_s=15,
 ):
     """Describe a snapshot that this node can serve."""

@@ -75,8 +75,12 @@ def follow(
         require_right_volume(client, store, choosing.LATEST, manifest)
     if manifest.members:
         raise refusal_of_set(store, manifest, volume)
-    if before is not None or not is_blank(target):
-        confirm(_loss(target, source, manifest))
+    deleted = _leftovers(target, manifest)
+    if before is not None or deleted or not is_blank(target):
+        loss = f"the backups of {source} replace the data of {volume}"
+        if deleted:
+            loss += f", and these snapshots are deleted: {', '.join(deleted)}"
+        confirm(loss)
     after = standby_of(client, where, manifest, every_s)
     make_room(target, manifest)
 
@@ -104,14 +108,11 @@ def follow(
     return manifest, reply | {"warnings": warnings}
 
 
-def _loss(target: Target, source: str, backup: Manifest) -> str:
-    """Return what `follow` replaces and deletes."""
-    loss = f"the backups of {source} replace the data of {target.volume}"
+def _leftovers(target: Target, backup: Manifest) -> list[str]:
+    """Return the names of the snapshots that `follow` deletes."""
     listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
-    leftovers = (each["name"] for each in listed if is_leftover(each))
-    if deleted := [each for each in leftovers if each != snapshot_name(backup.id)]:
-        loss += f", and these snapshots are deleted: {', '.join(deleted)}"
-    return loss
+    names = (each["name"] for each in listed if is_leftover(each))
+    return [each for each in names if each != snapshot_name(backup.id)]
 
 
 def standby_of(

@@ -17,7 +17,7 @@ from repl.backup.history import descent
 from repl.backup.observer import Observer
 from repl.backup.restoring.apply import Applied, Target, apply
 from repl.backup.restoring.restore import lost_ranges
-from repl.backup.restoring.standby import tidy
+from repl.backup.restoring.standby import require_free_name, tidy
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
 from repl.backup.taking.snapshot import line_of
@@ -83,15 +83,17 @@ def apply_onto(
     **options: Any,
 ) -> Applied:
     """Restore a backup as `apply` does, and delete the snapshots that are of no further use."""
+    if after is not None:
+        require_free_name(target, manifest)
     with (
         observer.running(f"{target.volume}: compared") as comparing,
         observer.running(f"{target.volume}: written") as writing,
     ):
         options["warn"] = observer.warn
         done = apply(store, manifest, target, before, after, comparing, writing, **options)
-    tidy(
-        target, after, (done.undo, *map(snapshot_name, (manifest.id, SALVAGED_STEM + manifest.id)))
-    )
+    own = (done.undo, *map(snapshot_name, (manifest.id, SALVAGED_STEM + manifest.id)))
+    # Nobody was asked before a restore that is only for a blank volume.
+    tidy(target, after, own, only_own=options.get("only_blank", False))
     if after is None and not lost_ranges(store, manifest):
         line = line_of(target.client, target.volume)["id"]
         if line != manifest.line:

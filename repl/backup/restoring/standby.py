@@ -169,6 +169,26 @@ def is_whole(target: Target, standby: StandbyStatus) -> bool:
     return can_serve and is_sound and listing["summary"]["rollback"] is None
 
 
+def require_free_name(target: Target, backup: Manifest) -> None:
+    """Raise Refused if a snapshot with other data has the name from which a standby is served."""
+    volume, name = target.volume, snapshot_name(backup.id)
+    listed = target.client.run(SnapshotList(), volume)["snapshots"]
+    if any(each["name"] == name and not is_leftover(each) for each in listed):
+        raise Refused(
+            f"Backup {backup.id} is not restored onto {volume}.",
+            f"a standby needs the name {name} for that backup, but another snapshot has it",
+            Advice(
+                "repeat the command after the next backup",
+                Step(
+                    "or delete it first",
+                    f"replctl snapshot delete {volume} {name}",
+                    loses="that snapshot",
+                ),
+            ),
+            code="SNAPSHOT_EXISTS",
+        )
+
+
 def check_again(target: Target) -> None:
     """Verify the listed ranges that an update has overwritten, so that they leave the list."""
     client, volume = target.client, target.volume
@@ -188,7 +208,9 @@ def make_room(target: Target, manifest: Manifest) -> None:
         target.client.run(Grow(size_bytes=manifest.size_bytes), target.volume)
 
 
-def tidy(target: Target, kept: StandbyStatus | None, own: Collection[str]) -> None:
+def tidy(
+    target: Target, kept: StandbyStatus | None, own: Collection[str], *, only_own: bool = False
+) -> None:
     """Delete what a restore and the earlier ones have left. One that is in use goes the next time.
 
     `own` names that restore's snapshots. Newer ones may belong to the next restore.
@@ -199,6 +221,6 @@ def tidy(target: Target, kept: StandbyStatus | None, own: Collection[str]) -> No
         listed.pop()
     for each in listed:
         name = each["name"]
-        if is_leftover(each) and name != spared:
+        if is_leftover(each) and name != spared and (name in own or not only_own):
             with contextlib.suppress(ReplError):
                 target.client.run(SnapshotDelete(name=name), target.volume)

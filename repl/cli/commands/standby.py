@@ -78,9 +78,10 @@ def follow(
     """Make VOL a read-only standby, which applies each new backup of the volume SOURCE.
 
     Run it on the primary of VOL. It returns once VOL holds the newest backup, and the daemon
-    applies later backups by itself. VOL grows with SOURCE. Unless VOL is blank, the command asks
-    first, and a snapshot keeps its data. If the backups of SOURCE have forked, as after a forced
-    promotion, the standby follows one fork. Repeat the command to change what it follows.
+    applies later backups by itself. VOL grows with SOURCE. The command asks before it replaces data
+    or deletes a snapshot, and a new snapshot keeps the data. If the backups of SOURCE have forked,
+    as after a forced promotion, the standby follows one fork. Repeat the command to change what it
+    follows.
     """
     from repl.backup.restoring import following
 

@@ -4,7 +4,15 @@ import contextlib
 import random
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.api.commands import (
+    RestoreBegin,
+    RestoreFinish,
+    RestoreWrite,
+    SnapshotCreate,
+    SnapshotDelete,
+    SnapshotList,
+    SnapshotRollback,
+)
 from repl.messages.errors import ReplError
 from tests.support import libnbd
 from tests.support.daemon import MIB, wait_for
@@ -33,6 +41,12 @@ def write(node, *spans, volume="r0"):
             handle.pwrite(random.randbytes(length), offset)
         handle.flush()
     return read(node, volume)
+
+
+def erase(node, volume):
+    with connected(node, volume) as handle:
+        handle.trim(handle.get_size(), 0)
+        handle.flush()
 
 
 def read(node, export):
@@ -84,6 +98,16 @@ def roll_back(node, name):
     while not (reply := run(node, SnapshotRollback(name=name)))["done"]:
         name = reply.get("ticket") or name
     return reply["undo"]
+
+
+def restore_by_hand(node, volume, backup_id, standby=""):
+    """Write one block as a restore, and leave its snapshots."""
+    begun = run(node, RestoreBegin(), volume)
+    ticket = begun["ticket"]
+    with connected(node, begun["export"]) as writer:
+        run(node, RestoreWrite(ticket=ticket), volume)
+        writer.pwrite(b"x" * 4096, 0)
+        run(node, RestoreFinish(ticket=ticket, backup=backup_id, standby=standby), volume)
 
 
 def holders(node, volume="r0"):

@@ -162,15 +162,33 @@ def test_a_standby_refuses_no_client_at_the_end_of_an_update(site):
 
 
 @pytest.mark.slow
-def test_follow_names_the_snapshots_that_it_deletes(site):
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_follow_names_the_snapshots_that_it_deletes(site, is_erased):
     follow = ("follow", *site.store, "r0", "far", "--every", "24h")
     site.back_up()
-    begun = steps.run(site.alpha, RestoreBegin(), "far")
-    with steps.connected(site.alpha, begun["export"]) as writer:
-        steps.run(site.alpha, RestoreWrite(ticket=begun["ticket"]), "far")
-        writer.pwrite(b"x" * 4096, 0)
-        steps.run(site.alpha, RestoreFinish(ticket=begun["ticket"], backup="earlier"), "far")
+    steps.restore_by_hand(site.alpha, "far", "earlier")
+    if is_erased:
+        steps.erase(site.alpha, "far")
     assert "restored-earlier" in site.alpha.ctl("backup", *follow).stderr
+
+
+@pytest.mark.slow
+def test_follow_refuses_if_an_operators_snapshot_has_the_name_that_it_would_serve(site):
+    former = write(site.alpha, (0, 4096), volume="far")
+    steps.create(site.alpha, f"restored-{site.back_up()['id']}", "far")
+    assert site.code("follow", *site.store, "r0", "far", "--confirm=far") == "SNAPSHOT_EXISTS"
+    assert read(site.alpha, "far")[: len(former)] == former
+
+
+@pytest.mark.slow
+def test_a_standby_is_not_served_from_an_operators_snapshot(site):
+    alpha = site.alpha
+    steps.create(alpha, "restored-earlier", "far")
+    steps.restore_by_hand(alpha, "far", "earlier", '{"backup": "earlier", "store": "/absent"}')
+    with pytest.raises(libnbd.load().Error):
+        read(alpha, "far")
+    assert not any(read(alpha, "far@restored-earlier"))
+    assert steps.code_of(alpha, SnapshotDelete(name="restored-earlier"), "far") is None
 
 
 @pytest.mark.slow

@@ -49,6 +49,7 @@ from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
 from repl.api.snapshots import export_description
 from repl.config.settings import Config
+from repl.core.model.snapshot_index import RESTORED
 from repl.messages.errors import ReplError
 from repl.messages.fences import describe_hold
 from repl.node.contexts import contexts_of, contexts_of_snapshot
@@ -388,7 +389,7 @@ async def _snapshot_export(
 ) -> ExportInfo | Refusal:
     """Describe `VOLUME@name`, whatever this node's role.
 
-    A suspect copy is granted only if the client has named the snapshot.
+    A suspect copy, or one that no restore has taken, is granted only if the client has named it.
     """
     try:
         found = await worker.run(SnapshotExport(name=name))
@@ -400,6 +401,9 @@ async def _snapshot_export(
         return ExportInfo(f"{worker.name}@{name}", found["size_bytes"])
     if found["suspect"] and not is_named:
         why = "this node's copy of its backup is suspect, because its replica has failed"
+        return Refusal(Reply.ERR_POLICY, f"Cannot serve {worker.name}: {why}")
+    if not is_named and found["kind"] != RESTORED:
+        why = f"its snapshot {name} is not of its backup. Delete that, and update the standby"
         return Refusal(Reply.ERR_POLICY, f"Cannot serve {worker.name}: {why}")
     return snapshot_info(worker.name, name, found)
 

@@ -49,7 +49,10 @@ async def _settled(call: Call) -> None:
 
 def _is_served(call: Call, name: str) -> bool:
     """Return whether the volume is a standby whose clients read the snapshot of that name."""
-    followed = standby.decode(call.volume.snapshots.standby)
+    snapshots = call.volume.snapshots
+    if (found := snapshots.find(name)) is not None and found.kind != RESTORED:
+        return False
+    followed = standby.decode(snapshots.standby)
     return followed is not None and name == standby.snapshot_name(followed["backup"])
 
 
@@ -131,6 +134,7 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
             "older": [],
             "doubted": False,
             "suspect": False,
+            "kind": "",
         }
     await _settled(call)
     await _await_served(call, command.name)
@@ -156,6 +160,7 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
         "older": list(older),
         "doubted": snapshot.id in snapshots.index.doubted,
         "suspect": is_suspect,
+        "kind": snapshot.kind,
     }
 
 
