@@ -176,8 +176,11 @@ class ClusterRestore:
             if self._runs_under_another_name(volume):
                 return False
             volume.backup = self._choose(volume, volumes, without_line=line)
-            self._require_blank(name)
-            return True
+            if onto_volume.is_blank(self._require_blank(name)):
+                return True
+            condition = f"only if that equals backup {volume.backup.id}"
+            volume.notes.append(f"it would keep its data, and count as restored {condition}.")
+            return False
 
     @contextlib.contextmanager
     def _advising(self) -> Iterator[None]:
@@ -280,6 +283,8 @@ class ClusterRestore:
         held_id = held.removeprefix(SALVAGED_STEM)
         if volume.backup is not None and volume.backup.id != held_id:
             raise has_data(self._store, volume.name)
+        if volume.backup is None:
+            self._note_later(volume, line, held_id)
         volume.is_salvaged = held != held_id
         volume.backup = next(self._store.manifests_of([held_id]), None)
         # Even after a refusal, that backup decides the instant of the volumes that it mounts.
@@ -287,6 +292,18 @@ class ClusterRestore:
             self._require_not_undone(volume.name, held)
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
         return held
+
+    def _note_later(self, volume: VolumeRestore, line: str, held_id: str) -> None:
+        """Name what the source has backed up since an earlier run, such as a rehearsal."""
+        name = volume.name
+        own_ids = [line, self._client.run(SnapshotList(), name)["volume_id"]]
+        for each in volume.candidates:
+            if each.id > held_id and not self.inventory.is_of(each, own_ids):
+                words = f"{self._store.backend.words} {each.id} --volume {name}"
+                volume.notes.append(
+                    f"it has not got the later backup {each.id}. To replace its data with that, "
+                    f"run on its primary:  replctl backup restore {words}"
+                )
 
     def _is_source(self, name: str, line: str) -> bool:
         """Return whether no other fork of this name has a backup that this one lacks."""
@@ -403,7 +420,7 @@ class ClusterRestore:
         return [
             each["name"]
             for each in listed
-            if each["name"].startswith(_UNDO_STEM)
+            if each["kind"] == "rollback" and each["name"].startswith(_UNDO_STEM)
             if not any(
                 data_extents(target.address, f"{target.volume}@{each['name']}", each["size_bytes"])
             )
