@@ -2,9 +2,11 @@
 
 import pytest
 
+from tests.e2e.cluster.test_lost_disks import while_down
 from tests.e2e.cluster.test_second_copies import retire_on_beta
-from tests.e2e.cluster.test_wastebasket import create
-from tests.support.listing import code_of, ctl, wait_all_up, wait_healthy
+from tests.e2e.cluster.test_wastebasket import create, wait_down
+from tests.support.daemon import wait_for
+from tests.support.listing import code_of, ctl, kept_by, wait_all_up, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_5, released_tree
 
@@ -68,4 +70,25 @@ def test_an_upgrade_of_the_other_nodes_hides_no_activation(nodes):
     alpha.start()
     wait_all_up(nodes.all)
     wait_healthy(gamma, "standby")
+    assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
+
+
+def test_the_restore_of_a_lost_standby_does_not_hide_what_it_was(nodes):
+    alpha, beta, gamma = nodes
+    undelete = retire_on_beta(alpha, "standby")
+    beta.stop()
+    wait_down(gamma, "beta")
+    gamma.ctl("node", "remove", "beta", "--timeout=1")  # the rebuild of db need not end
+    with while_down(nodes, "alpha", "gamma") as lost:
+        for node in lost:
+            for path in node.backings.glob("standby*.img"):
+                path.unlink()
+    wait_listed(gamma, "standby", lambda volume: volume.get("recovery"))
+    restore = ("backup", "restore", "far", "db@latest", "--volume=standby", "--if-lost")
+    wait_for(lambda: ctl(gamma, *restore))
+    wait_healthy(gamma, "standby")
+    beta.start()
+    ctl(gamma, "node", "resume", "beta")
+    wait_all_up(nodes.all)
+    wait_for(lambda: kept_by(gamma, "standby"))
     assert code_of(gamma, *undelete) == "PEER_TOO_OLD"

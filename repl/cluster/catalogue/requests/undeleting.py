@@ -406,7 +406,7 @@ def revive(
     """Return the new volume, and notes on the spared copies and the settings that it does not get.
 
     kept: the chosen copy as its node has reserved it, with its settings.
-    is_suspected: `may_have_followed` holds for one of the copy's `relatives`.
+    is_suspected: the copy `predates_restore`, or one of its `relatives` `may_have_followed`.
     """
     node = choice.chosen.node
     name, replica_id = order.new_name, random_id()
@@ -543,6 +543,17 @@ def relatives(view: ClusterView, kept: Kept) -> list[VolumeEntry]:
     """Return a kept copy's volume if that still exists, and those that were undeleted from it."""
     found = [each for each in view.catalogue.live if kept.entry_id in (each.id, each.origin)]
     return found + [each for each in heirs_of(kept, view.catalogue) if each not in found]
+
+
+def predates_restore(view: ClusterView, copy: KeptCopy) -> bool:
+    """Return whether a copy's volume was lost and restored since, and so has forgotten its past."""
+    if copy.history is None:
+        return False
+    entry_id = copy.kept.entry_id
+    own = view.catalogue.volumes.get(entry_id)
+    if own is not None and own.volume_id not in (0, copy.history.volume_id):
+        return True
+    return any(each.former_volume_ids for each in relatives(view, copy.kept) if each.id != entry_id)
 
 
 def may_have_followed(view: ClusterView, answers: Iterable[Answer | None]) -> bool:

@@ -372,6 +372,8 @@ async def _may_be_standby(participant: Participant, view: ClusterView, copy: Kep
     """Ask about the relatives of a copy on release 0.5, because that release records no standby."""
     if not view.lacking_standbys([copy.node]):
         return False
+    if undeleting.predates_restore(view, copy):
+        return True
     for volume in undeleting.relatives(view, copy.kept):
         found = await participant.inquiry.answers(volume, filter(view.is_up, volume.nodes))
         if undeleting.may_have_followed(view, found.values()):
