@@ -189,6 +189,11 @@ class Snapshots(Feature):
         return self.restore.id
 
     @property
+    def replaceable_bytes(self) -> int:
+        """How much of the present data each replica in sync has room to keep."""
+        return self.rollback.replaceable_bytes
+
+    @property
     def expects_writer(self) -> bool:
         """Whether that restore waits for its writer to connect."""
         return self.restore.expects_writer

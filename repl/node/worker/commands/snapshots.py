@@ -93,7 +93,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
         "deleted": [f"{each:016x}" for each in snapshots.deleted_ids()],
         "unwritten_since": unwritten_since,
-        "replaceable_bytes": snapshots.rollback.replaceable_bytes,
+        "replaceable_bytes": snapshots.replaceable_bytes,
         "read_on": [node for node, ids in snapshots.in_use_by_node().items() if ids],
     }
 
