@@ -153,6 +153,8 @@ class Source:
         self._lag: deque[tuple[int, int]] = deque()
         self._lag_bytes = 0
         self._skipped = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
+        #: A change may not have been sent. After a trim, even a new target then has data in a hole.
+        self._may_lack_trim = False
         #: Unacknowledged frames: (sequence number, bytes of the window that the frame takes).
         self._window: deque[tuple[int, int]] = deque()
         self._window_bytes = 0
@@ -426,6 +428,7 @@ class Source:
         """Leave a change that the target is not sent to the next pass."""
         # The dirty bit alone would be cleared by a chunk that was sent before this change.
         self._skipped.mark(offset, length)
+        self._may_lack_trim = True
         self._peer.mark_dirty(offset, length)
         self.write_launched(offset, length)
 
@@ -733,7 +736,7 @@ class Source:
             self._volume.throttle.spent(-chunk.length)
         hello = self._peer.their_hello
         assert hello is not None
-        if self.action is Action.FULL_SOURCE and hello.known_zeroes:
+        if self.action is Action.FULL_SOURCE and hello.known_zeroes and not self._may_lack_trim:
             # The target's backing is new and reads as zeroes there already.
             self._window_bytes -= chunk.length
             self._done(chunk.offset, length)
@@ -898,6 +901,7 @@ class Source:
         self._skipped.clear_all()
         if self._dirty.count:
             # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
+            self._may_lack_trim = True
             self._finishing = False
             self._compare.merge(self._dirty)
             self.advance()

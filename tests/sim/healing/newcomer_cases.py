@@ -107,6 +107,15 @@ def a_client_writes_the_whole_block(move: Zeroed) -> None:
 
 
 @case
+def a_client_trims_a_copied_block_while_the_newcomer_lags(move: Zeroed) -> None:
+    with mock.patch.object(Source, "is_keeping_up", False):
+        (op,) = seeds.ask(move.pair.scenario, [(OpKind.TRIM, COPIED, AT)], 30.0)
+        move.pair.until(lambda: op.acked)
+    move.pair.scenario.run(5.0)
+    move.expect_equal_block(COPIED)
+
+
+@case
 def a_snapshot_is_taken(move: Zeroed) -> None:
     verdicts = snapshots.take(move.staying, "during")
     move.pair.until(lambda: verdicts)

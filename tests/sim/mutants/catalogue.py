@@ -1835,6 +1835,15 @@ MUTANTS: tuple[Mutant, ...] = (
         cases="tests.sim.healing.newcomer_cases",
     ),
     mutant(
+        "take-a-newcomer-for-blank-after-a-skipped-trim",
+        "Source._send_hole",
+        "self._may_lack_trim",
+        "False",
+        Rule.DIRTY,
+        case="a_client_trims_a_copied_block_while_the_newcomer_lags",
+        cases="tests.sim.healing.newcomer_cases",
+    ),
+    mutant(
         "forget-the-zeroes-of-a-newcomer-in-a-crash",
         "Moves.on_opened",
         "guards.ranges_of(record.guarded)",
