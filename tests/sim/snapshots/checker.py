@@ -77,7 +77,14 @@ class Checker:
 
     def _check_lasting(self, node: Node, proof: Snapshot) -> None:
         """No member that takes over may undo a restore of which there is a proof."""
-        members = node.laws.record.generation.members
+        # A newcomer may cut first, and it has no generation yet.
+        leader = node
+        if node.laws.record.fresh:
+            running = (each for each in self._world.every.values() if each.volume is not None)
+            leader = next((each for each in running if each.core.snapshots.restore.id), None)
+        if leader is None:
+            return
+        members = leader.laws.record.generation.members
         for member in self._world.every.values():
             if member.node_id in members and member.laws.record.generation.rollback_to:
                 what = f"{node.name} cuts {proof.name}, and {member.name} would undo that restore"
