@@ -67,7 +67,7 @@ def changed_extents(
 def extents_without_digests(
     address: str, export: str, size_bytes: int, connect: Connect | None = None
 ) -> Generator[tuple[int, int], None, None]:
-    """Yield each range of a snapshot whose reads may be unchecked, as `data_extents` does."""
+    """Yield the offset and the length of each range for which the node has no digests."""
     return _extents(address, export, size_bytes, "x-repl:no-digest", _STATE_DIRTY, 0, connect)
 
 

@@ -413,7 +413,7 @@ class RestorePlan:
         self._unchecked = bytearray(len(self._unchecked))
 
     def unchecked_zeroes(self) -> Iterator[tuple[int, int]]:
-        """Yield the chunks that are trusted like holes. A snapshot needs no space for zeroes."""
+        """Yield the chunks without digests that read as zeroes. Their trim needs no space."""
         for number in compress(count(), self._unchecked_zeroes):
             yield number * self._store.chunk_bytes, self._length_of(number)
 
@@ -438,7 +438,7 @@ class RestorePlan:
         writer.drain()
 
     def _data_in(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the start and the end of each part of a range that is no hole."""
+        """Yield the start and the end of each allocated extent within a range."""
         edges = self._edges
         index = bisect_right(edges, start) // 2 * 2
         while index < len(edges) and edges[index] < end:
