@@ -246,9 +246,20 @@ class Checker:
         expected = _in_file(node, 0, size_bytes)
         for block in _blocks_of(expected.damaged(bytes(node.data.image[:size_bytes]))):
             stored = expected.digests[block // BLOCK_BYTES * STORED_BYTES :][:STORED_BYTES]
-            if stored not in self._tolerated.get(block, ()) and block not in self._ambiguous:
+            if not (self.is_tolerated(block, stored) or self._awaits_copy(node, block, stored)):
                 text = f"the digest of byte {block} on {node.name} is not that of its content"
                 raise Violation(Rule.STALE_DIGEST, text)
+
+    def _awaits_copy(self, node: Node, block: int, digest: bytes) -> bool:
+        """Whether a newcomer's block is blank, has the digest of that, and is yet to be copied.
+
+        `_even_out_zeroes` changes the right content of such a block before the copy reaches it.
+        """
+        if not (self._is_newcomer(node) and node.core.maps.remaining.any_in(block, 1)):
+            return False
+        zeroes = bytes(self._length(node, block))
+        is_blank = disk_of(node).shown(block, len(zeroes)) == zeroes
+        return is_blank and digest == stored_digests_of(zeroes)
 
     def on_read(self, node: Node, offset: int, length: int) -> None:
         """A check reads a range, and may take digests of it."""
