@@ -67,6 +67,15 @@ class Inventory:
         # A volume's first fork has the volume's id.
         return any(backup.id in descent.restored_ids(self._store, each) for each in volume_ids)
 
+    def may_continue(self, backup: Manifest, earlier_id: str) -> bool:
+        """Return whether a backup may be of the same data as an earlier one, at another time."""
+        earlier = next(self._store.manifests_of([earlier_id]), None)
+        if earlier is None:  # it is pruned, or of another store
+            return backup.id > earlier_id
+        if backup.root_line == earlier.root_line or earlier_id in backup.succeeds:
+            return True
+        return self.is_of(earlier, [backup.volume_id, backup.line])
+
     def candidates(self, name: str, without_line: str | None = None) -> list[Manifest]:
         """Return the backups that may have a running volume's newest data, as of now."""
         # A long restore outlasts the backups that a schedule keeps.

@@ -284,7 +284,7 @@ class ClusterRestore:
         if volume.backup is not None and volume.backup.id != held_id:
             raise has_data(self._store, volume.name)
         if volume.backup is None:
-            self._note_later(volume, line, held_id)
+            self._compare_with_store(volume, line, held_id)
         volume.is_salvaged = held != held_id
         volume.backup = next(self._store.manifests_of([held_id]), None)
         # Even after a refusal, that backup decides the instant of the volumes that it mounts.
@@ -293,17 +293,28 @@ class ClusterRestore:
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
         return held
 
-    def _note_later(self, volume: VolumeRestore, line: str, held_id: str) -> None:
-        """Name what the source has backed up since an earlier run, such as a rehearsal."""
+    def _compare_with_store(self, volume: VolumeRestore, line: str, held_id: str) -> None:
+        """Name the backups that a restored volume lacks, as after a rehearsal.
+
+        Raises Refused if it has a namesake's data: a name can pass on, or be in several stores.
+        """
         name = volume.name
         own_ids = [line, self._client.run(SnapshotList(), name)["volume_id"]]
-        for each in volume.candidates:
-            if each.id > held_id and not self.inventory.is_of(each, own_ids):
-                words = f"{self._store.backend.words} {each.id} --volume {name}"
-                volume.notes.append(
-                    f"it has not got the later backup {each.id}. To replace its data with that, "
-                    f"run on its primary:  replctl backup restore {words}"
-                )
+        lacked = [
+            each
+            for each in volume.candidates
+            if each.id != held_id and not self.inventory.is_of(each, own_ids)
+        ]
+        lacks_all = bool(lacked) and len(lacked) == len(volume.candidates)
+        if lacks_all and not any(self.inventory.may_continue(it, held_id) for it in lacked):
+            raise has_data(self._store, name)
+        for each in lacked:
+            which = "the later backup" if each.id > held_id else "the backup"
+            words = f"{self._store.backend.words} {each.id} --volume {name}"
+            volume.notes.append(
+                f"it has not got {which} {each.id}. To replace its data with that, "
+                f"run on its primary:  replctl backup restore {words}"
+            )
 
     def _is_source(self, name: str, line: str) -> bool:
         """Return whether no other fork of this name has a backup that this one lacks."""

@@ -1,12 +1,14 @@
 """What `restore --all` does and says if the cluster has the volume already."""
 
+import json
+
 import pytest
 
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB
-from tests.support.listing import ctl
+from tests.support.listing import ctl, wait_healthy
 
 pytestmark = pytest.mark.slow
 
@@ -62,3 +64,40 @@ def test_the_snapshots_of_an_erased_volume_stay(sites):
     steps.erase(far, "db")
     ctl(far, *RESTORE_ALL)
     assert set(steps.holders(far, "db")) == {"before-restore-mine", "restored-earlier"}
+
+
+def errors_of(node, *words):
+    """Return the code of each volume that is not restored, by its name."""
+    reply = json.loads(node.ctl("--json", "backup", "restore", "--all", *words).stdout)
+    return {each["volume"]: each["error"]["code"] for each in reply["volumes"] if each["error"]}
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_a_rehearsed_volume_does_not_pass_for_the_one_that_has_got_its_name(sites, is_later):
+    home, far = sites
+    create(home, "next")
+    steps.write(home, (0, MIB), volume="next")
+    ctl(home, "backup", "create", "next", "far")
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    ctl(far, "delete", "next", "--confirm=next")
+    ctl(home, "rename", "db", "previous")
+    ctl(home, "rename", "next", "db")
+    wait_healthy(home, "db")
+    if is_later:
+        back_up(home)
+    assert errors_of(far, "far", "--dry-run") == {"db": "VOLUME_EXISTS"}
+    assert errors_of(far, "far") == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_volume_from_one_store_does_not_pass_for_its_namesake_in_another(sites, tmp_path):
+    home, far = sites
+    other = str(tmp_path / "other")
+    ctl(home, "backup", "init", other, "--no-key")
+    steps.write(home, (0, MIB), volume="db")
+    ctl(home, "backup", "create", "db", other)
+    ctl(home, "delete", "db", "--confirm=db")
+    create(home)
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    assert errors_of(far, other) == {"db": "VOLUME_EXISTS"}
