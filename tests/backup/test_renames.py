@@ -252,6 +252,17 @@ def test_a_standby_follows_its_source_back_to_its_first_name(store):
     assert standby.next_backup(reopened(store), followed, "copy")[0].id == last.id
 
 
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_standby_asks_about_an_undeleted_volume_only_if_its_source_is_gone(store, is_deleted):
+    held = back_up(store, "db", "v1").manifest
+    heir = fate("v2", "shop", origin_id="v1", origin_name="db")
+    record(store, fate("v1", "db", is_deleted=is_deleted), heir)
+    back_up(store, "shop", "v2", "b", made_at_s=LATER_S)
+    backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
+    assert backup.id == held.id
+    assert (question and question.code) == ("STANDBY_OTHER_LINE" if is_deleted else None)
+
+
 def test_an_activation_supersedes_the_last_backup_of_a_renamed_source(store):
     followed = standby_of_renamed(store)
     back_up(store, "shop", "v1", "b")
@@ -421,3 +432,13 @@ def test_a_standby_asks_if_its_source_was_renamed_on_a_replica_that_missed_a_bac
     back_up(store, "shop", "v1")
     backup, question = standby.next_backup(reopened(store), standby.holding({}, passed), "far")
     assert (backup.id, question.code) == (missed.id, "STANDBY_OTHER_LINE")
+
+
+def test_a_backup_continues_its_own_or_its_origins_data_but_no_namesakes(store):
+    held = back_up(store, "db", "v1").manifest
+    own = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", is_deleted=True), fate("v2", "db", origin_id="v1"))
+    undeleted, namesake = (back_up(store, "db", each).manifest for each in ("v2", "v3"))
+    inventory = Inventory(reopened(store))
+    found = [inventory.may_continue(each, held.id) for each in (own, undeleted, namesake)]
+    assert found == [True, True, False]

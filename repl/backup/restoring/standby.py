@@ -11,7 +11,7 @@ from repl.api.schema import StandbyStatus
 from repl.api.snapshots import is_only_suspect
 from repl.api.standby import is_leftover, snapshot_name
 from repl.api.status import is_in_sync, read_volume
-from repl.backup.history import activations, choosing, descent, lines, twins
+from repl.backup.history import activations, choosing, deletions, descent, lines, twins
 from repl.backup.restoring.apply import Target
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Store
@@ -126,6 +126,15 @@ def next_backup(
             f"if it was renamed:  replctl backup follow {words} {later.volume} {volume}",
             code="STANDBY_OTHER_LINE",
         )
+    if (heir := _of_undeleted_source(store, newest)) is not None:
+        return newest, Refused(
+            f"{volume} does not follow the newest backup of {source}.",
+            f"{source} was deleted, and a volume that was undeleted from it has the later backup "
+            f"{heir.id} under the name {heir.volume}. That data may lack what {volume} holds",
+            f"if that is the data to keep:  replctl backup follow {words} {heir.volume} {volume} "
+            f"--line {heir.line}",
+            code="STANDBY_OTHER_LINE",
+        )
     return newest, None
 
 
@@ -135,6 +144,20 @@ def _later_under_other_name(store: Store, backup: Manifest) -> Manifest | None:
     others = (each for each in store.index() if each.line == line and each.volume != name)
     ids = [each.id for each in others if backup.line and each.id > backup.id]
     return next(store.manifests_of(ids), None)
+
+
+def _of_undeleted_source(store: Store, backup: Manifest) -> Manifest | None:
+    """Return a later backup of a volume that has taken the place of a deleted source."""
+    # This spares each update the reading of all marks.
+    if not store.backend.has(f"{deletions.DELETIONS}/{store.tag(backup.volume_id)}"):
+        return None
+    marks = deletions.load(store)
+    if not marks.is_deleted(backup):
+        return None
+    heirs = marks.heirs(backup.volume_id) - {store.tag(backup.volume_id)}
+    heads = lines.indexed_heads(store, store.index())
+    later = (each for each in heads if each.id > backup.id)
+    return next((each for each in later if store.tag(each.volume_id) in heirs), None)
 
 
 def mark_activation(
