@@ -17,7 +17,8 @@ from repl.messages.errors import ReplError
 from repl.messages.fates import Fate
 
 RESTORES: Final = "restores"
-#: The backup that `restore --all` has finished with. A salvaged one has a prefix.
+#: The backup that `restore --all` has finished with, or one that has replaced it since.
+#: A salvaged one has a prefix.
 _HELD: Final = "held"
 #: The backup that any restore has last written whole.
 _RESTORED: Final = "restored"
@@ -39,6 +40,9 @@ def _set(store: Store, line: str, field: str, value: str) -> None:
 def note_restored(store: Store, line: str, backup_id: str) -> None:
     """Record that the fork continues this backup, if the store takes that."""
     _set(store, line, _RESTORED, backup_id)
+    with contextlib.suppress(ReplError):
+        if held(store, line) is not None:  # that backup's data is replaced now
+            note_held(store, line, backup_id)
 
 
 def note_held(store: Store, line: str, held: str) -> None:

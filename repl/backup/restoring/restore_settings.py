@@ -329,7 +329,7 @@ def leave_alone(volume: VolumeRestore, entry: Entry) -> None:
     volume.notes.append("it is left as it is, because it has been in service since its restore.")
     volume.was_in_service = True
     backup = volume.backup
-    if backup is None or entry.get("settings_from") != backup.id:
+    if backup is None or not entry.get("settings_from"):
         return  # an operator has chosen its settings
     present = enabling.services_in(entry["settings"])
     services = enabling.lacking(enabling.services_in(backup.settings), present)

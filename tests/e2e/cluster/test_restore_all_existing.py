@@ -41,6 +41,7 @@ def test_a_run_after_a_rehearsal_names_the_later_backup(sites):
     assert later_id in notes_of(far, "--dry-run")
     assert later_id in notes_of(far)
     ctl(far, "backup", "restore", "far", later_id, "--volume=db", "--confirm=db")
+    assert ctl(far, *RESTORE_ALL)["volumes"][0]["id"] == later_id
     own_id = back_up(far)
     notes = notes_of(far)
     assert later_id not in notes and own_id not in notes
@@ -101,3 +102,13 @@ def test_a_volume_from_one_store_does_not_pass_for_its_namesake_in_another(sites
     back_up(home)
     ctl(far, *RESTORE_ALL)
     assert errors_of(far, other) == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_run_names_the_settings_of_the_backup_that_has_replaced_the_rehearsed_one(sites):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    ctl(home, "set", "db", "snapshots.daily=3")
+    ctl(far, "backup", "restore", "far", back_up(home), "--volume=db", "--confirm=db")
+    (volume,) = ctl(far, *RESTORE_ALL)["volumes"]
+    assert any(each.startswith("snapshots") for each in volume["off"])
