@@ -270,8 +270,8 @@ def test_repeated_activations_during_a_migration_keep_both_holds(site, alpha, gu
     with opened(alpha.path(disk)):
         for _ in range(2):
             beta.activate(disk, migrated_from="alpha")
-            beta.activate(disk)
-            alpha.activate(disk)
+            refusal(beta.activate, disk)
+            refusal(alpha.activate, disk)
     assert site.holders(disk) == ["alpha", "beta"]
 
 
@@ -323,12 +323,32 @@ def test_such_a_guest_does_not_start_while_its_former_qemu_can_write(site, alpha
 
 @pytest.mark.slow
 def test_nor_is_the_disk_plugged_into_a_running_guest(site, alpha, guest, disk):
-    beta = replace(site.storage("beta"), caller="plug")
+    beta = site.storage("beta")
     drive = f"scsi1: repl:{disk}\n"
     with opened(alpha.path(disk)), opened(beta.activate(disk, migrated_from="alpha")):
         site.place(guest, "beta", lock="migrate", config=drive)
         site.place(site.new_guest(), "beta", config=f"[PENDING]\n{drive}")
         assert refusal(beta.activate, disk).code == "VOLUME_HELD"
+
+
+@pytest.mark.slow
+def test_nor_does_a_container_that_shares_the_disk_start(site, alpha, guest, disk):
+    beta = replace(site.storage("beta"), caller="lxc")
+    with opened(alpha.path(disk)), opened(beta.activate(disk, migrated_from="alpha")):
+        site.place(guest, "beta", lock="migrate", config=f"scsi1: repl:{disk}\n")
+        site.place(site.new_guest(), "beta", config=f"mp0: repl:{disk},mp=/srv\n", kind="lxc")
+        assert refusal(beta.activate, disk).code == "VOLUME_HELD"
+
+
+@pytest.mark.slow
+def test_a_container_on_a_migrations_target_cannot_mount_the_disk(site, alpha, guest, disk):
+    # Proxmox writes a container's configuration only after the hot-plug.
+    beta = replace(site.storage("beta"), caller="lxc")
+    site.place(guest, "alpha", lock="migrate", config=f"scsi1: repl:{disk}\n")
+    with opened(alpha.path(disk)):
+        device = beta.activate(disk, migrated_from="alpha")
+        assert refusal(beta.on_storage, "map_volume", disk).code == "VOLUME_HELD"
+    assert device.exists()
 
 
 @pytest.mark.slow
@@ -464,7 +484,7 @@ def test_a_migration_keeps_both_holds_of_a_disk_that_is_named_after_another(site
     site.place(site.new_guest(), "alpha", lock="migrate", config=f"scsi1: repl:{disk}\n")
     with opened(alpha.path(disk)):
         site.storage("beta").activate(disk, migrated_from="alpha")
-        alpha.activate(disk)
+        refusal(alpha.activate, disk)
     assert site.holders(disk) == ["alpha", "beta"]
 
 

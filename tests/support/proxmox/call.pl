@@ -120,10 +120,6 @@ sub PVE::QemuServer::vm_start_nolock ($action) {
     return $action->();
 }
 
-sub PVE::QemuServer::vmconfig_update_disk ($action) {
-    return $action->();
-}
-
 # It is lexical in qemu-server too, and so its name has no package.
 my sub create_disks ($action) {
     return $action->();
@@ -132,7 +128,6 @@ my sub create_disks ($action) {
 my %callers = (
     import => \&create_disks,
     lxc => \&PVE::LXC::mountpoint_mount,
-    plug => \&PVE::QemuServer::vmconfig_update_disk,
     pvesm => \&PVE::CLI::pvesm::run,
     start => \&PVE::QemuServer::vm_start_nolock,
     vzdump => \&PVE::VZDump::LXC::archive,

@@ -32,9 +32,8 @@ use PVE::Storage::Custom::Repl::Files qw(
     replace_link targets_of_tasks task_link with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    may_be_used_on snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of
-    why_not_taken
+    disks_used_by is_configured is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
+    snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -881,13 +880,8 @@ sub acquire ($daemon, $disk) {
         @others = ();
     }
 
-    # A running migration needs both holds, whatever else activates the disk meanwhile.
-    my $may_be_migrating =
-        $own && @others && -e $daemon->device_path($volume) && is_migrating($disk);
-    return if $may_be_migrating && !has_user_on(this_node(), $disk);
-
     if (@others) {
-        return if $may_be_migrating && needs_both_holds($daemon, $disk, @others);
+        require_no_migration($daemon, $disk, @others) if $own && -e $daemon->device_path($volume);
         take_from($daemon, $disk, @others);
 
         # The device of a failed migration's target may have cached what the source then overwrote.
@@ -897,17 +891,18 @@ sub acquire ($daemon, $disk) {
     return;
 }
 
-# The lock outlasts a failed migration. A guest that runs has the device open, but so may another
-# program. No guest opens the disk beside another holder, on whose node a former QEMU may write.
-sub needs_both_holds ($daemon, $disk, @others) {
-    my $is_start = is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
-    my $is_hot_plug = is_called_by(qr/\APVE::QemuServer::vmconfig_update_disk\z/);
-    my @users = users_of($disk);
+# A running migration needs both holds, and nothing else may use the disk beside the other holder.
+# The lock outlasts a failed one. A guest that runs has the device open, but so may another program.
+sub require_no_migration ($daemon, $disk, @others) {
+    return if !is_migrating($disk);
+
+    # Before the detach, because the target's QEMU may be about to open the device.
+    require_takeable($disk, @others);
 
     # Proxmox has checked that the guest which it starts does not run.
-    return 0 if $is_start && @users == 1;
-    return 0 if detach_if_unused($daemon, volume_of($disk));
-    return 1 if !$is_start && !$is_hot_plug;
+    my @users = users_of($disk);
+    return if @users == 1 && is_called_by(qr/\APVE::QemuServer::vm_start_nolock\z/);
+    return if detach_if_unused($daemon, volume_of($disk));
     my $what = "$disk->{volname} is also held by $others[0]{node}.";
     my $why = 'a guest that uses it is locked for a migration';
     my $next = 'wait for that migration to end, or if it has failed, run qm unlock for its guest';

@@ -11,9 +11,9 @@ use List::Util qw(any first);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by has_user_on is_configured is_hibernating is_migrating is_snapshot_with_ram
-    lock_of may_be_used_on qemu_pid_of snapshot_sections snapshot_time unsafe_source_of
-    unsafe_writer_of users_of why_not_taken
+    disks_used_by is_configured is_hibernating is_migrating is_snapshot_with_ram lock_of
+    may_be_used_on qemu_pid_of snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of
+    users_of why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -35,10 +35,6 @@ sub why_not_taken ($disk, $node, @holders) {
     }
     return '' if !@users || any { $_->{node} eq $node } @users;
     return "only the node that has guest $users[0]{vmid} may take it from there";
-}
-
-sub has_user_on ($node, $disk) {
-    return any { $_->{node} eq $node } users_of($disk);
 }
 
 sub disks_used_by ($vmid, @disks) {
