@@ -453,3 +453,16 @@ def test_nor_that_of_another_container_which_shares_the_disk(site, alpha):
     backup.on_disk("volume_snapshot", disk, "vzdump")
     site.place(site.new_guest(), "alpha", config=config, kind="lxc")
     assert refusal(backup.on_disk, "volume_snapshot", disk, "vzdump").code == "SNAPSHOT_EXISTS"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("drive", "kept"), [("cores: 1", ["monday"]), ("scsi1: repl:{disk}", [])])
+def test_an_unrecorded_snapshot_is_deleted_only_if_proxmoxs_has_the_disk(site, alpha, drive, kept):
+    # A restore over a guest deletes each snapshot's name from all the disks that it keeps.
+    guest = site.new_guest()
+    disk = alpha.alloc(guest)
+    config = f"scsi1: repl:{disk}\n\n[monday]\n{drive.format(disk=disk)}\n"
+    site.place(guest, "alpha", config=config)
+    site.nodes["alpha"].ctl_ok("snapshot", "create", disk, "monday")
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    assert site.snapshots(disk) == kept

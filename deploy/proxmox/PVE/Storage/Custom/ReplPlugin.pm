@@ -1229,9 +1229,14 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $id = meant_id($disk, $name);
     my @ids = ids_named($daemon, $volume, $name);
 
+    # A restore over a guest also asks this for the disks that a snapshot does not have.
+    my $is_unknown = !$id && !snapshot_sections($disk, $name);
+    my $is_replaced = $id && @ids && !any { $_ eq $id } @ids;
+
     # An error would leave the guest locked. The record stays, in case this listing lags.
-    if ($id && @ids && !any { $_ eq $id } @ids) {
-        warn "repl: $volume\@$name stays, because it is not the snapshot that Proxmox has taken. "
+    if ($is_unknown || $is_replaced) {
+        return if !@ids;
+        warn "repl: $volume\@$name stays, because it is not recorded as Proxmox's snapshot. "
             . "To delete it:  replctl snapshot delete $volume $name\n";
         return;
     }
