@@ -7,8 +7,11 @@ import ctypes
 import fcntl
 import os
 import re
+import stat
 import struct
 from collections.abc import Collection, Iterator
+from itertools import islice
+from pathlib import Path
 from typing import Final
 
 from repl.attach.host.stack import spelled
@@ -24,6 +27,10 @@ _OPEN_TREE_CLONE: Final = 1
 _AT_FDCWD: Final = -100
 #: The extended attribute of a directory that `protect_covered` has made immutable.
 _MARK: Final = "trusted.repl.protected"
+#: The same for `protect_hidden`. No unmount clears what has this one.
+_HIDDEN_MARK: Final = "trusted.repl.hidden"
+#: A larger tree may be a directory of the system, which must not stay immutable after a power cut.
+HIDDEN_FILES_MAX: Final = 10_000
 #: A pod cannot end until kubelet has removed these directories. The CSI driver protects its own.
 _KUBELET_PATH: Final = re.compile(r"/(kubernetes\.io[/~]|volume-subpaths/)")
 
@@ -44,12 +51,11 @@ def unprotect(directory: str) -> None:
     _change(directory, is_immutable=False)
 
 
-def protect_covered(point: str, spared: Collection[str] = (), *, marks: bool = True) -> None:
+def protect_covered(point: str, spared: Collection[str]) -> None:
     """Set the attribute on the empty directory that a mount hides, and mark it as repl's own.
 
     Like `protect_if_bare`, it does nothing where that is not possible.
     spared: the "major:minor" of filesystems whose directories are left alone.
-    marks: false if the caller clears the attribute itself, so that no unmount may.
     """
     if _KUBELET_PATH.search(point):
         return
@@ -59,9 +65,9 @@ def protect_covered(point: str, spared: Collection[str] = (), *, marks: bool = T
         flags = _flags_of(descriptor)
         if flags & _IMMUTABLE:
             return
-        if marks:  # an immutable directory accepts no extended attribute
-            with contextlib.suppress(OSError):
-                os.setxattr(descriptor, _MARK, b"")
+        # An immutable directory accepts no extended attribute.
+        with contextlib.suppress(OSError):
+            os.setxattr(descriptor, _MARK, b"")
         _set_flags(descriptor, flags | _IMMUTABLE)
 
 
@@ -70,6 +76,83 @@ def unprotect_if_marked(point: str) -> None:
     with contextlib.suppress(OSError), _opened_covered(point) as descriptor:
         if _MARK in os.listxattr(descriptor):
             _clear(descriptor)
+
+
+def protect_hidden(point: str) -> None:
+    """Set the attribute on the directory that a mount hides, and on everything in it.
+
+    It does nothing if the tree is very large, or if a process writes to a file in it.
+    """
+    with contextlib.suppress(OSError), _opened_covered(point) as top:
+        files = dict(islice(_tree(top), HIDDEN_FILES_MAX + 1))
+        if len(files) > HIDDEN_FILES_MAX or _is_any_written(point, files.values()):
+            return
+        for path, found in files.items():
+            # The other name of a hard link may be outside the tree.
+            if stat.S_ISDIR(found.st_mode) or found.st_nlink == 1:
+                with contextlib.suppress(OSError), _opened_in(top, path) as descriptor:
+                    _protect_as_hidden(descriptor)
+
+
+def unprotect_hidden(point: str) -> None:
+    """Undo `protect_hidden`. An attribute that an operator has set stays."""
+    with contextlib.suppress(OSError), _opened_covered(point) as top:
+        for path, _ in islice(_tree(top), HIDDEN_FILES_MAX):
+            with contextlib.suppress(OSError), _opened_in(top, path) as descriptor:
+                if _HIDDEN_MARK in os.listxattr(descriptor):
+                    _clear(descriptor)
+
+
+def _protect_as_hidden(descriptor: int) -> None:
+    if _MARK in os.listxattr(descriptor):
+        _clear(descriptor)  # else the next `replctl umount` would make it writable
+    flags = _flags_of(descriptor)
+    if not flags & _IMMUTABLE:
+        os.setxattr(descriptor, _HIDDEN_MARK, b"")
+        _set_flags(descriptor, flags | _IMMUTABLE)
+
+
+def _tree(top: int) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the directories and regular files of a tree, by relative path. It follows no link."""
+    for folder, _, names, descriptor in os.fwalk(dir_fd=top):
+        yield folder, os.fstat(descriptor)
+        for name in names:
+            found = os.lstat(name, dir_fd=descriptor)
+            if stat.S_ISREG(found.st_mode):
+                yield os.path.join(folder, name), found
+
+
+def _is_any_written(point: str, files: Collection[os.stat_result]) -> bool:
+    """Return whether a process has one of these files under `point` open for writing."""
+    inodes = {(each.st_dev, each.st_ino) for each in files if stat.S_ISREG(each.st_mode)}
+    for pid in filter(str.isdigit, os.listdir("/proc")) if inodes else ():
+        with contextlib.suppress(OSError):  # it has ended
+            if any(
+                _written_inode(link, point) in inodes for link in Path(f"/proc/{pid}/fd").iterdir()
+            ):
+                return True
+    return False
+
+
+def _written_inode(link: Path, point: str) -> tuple[int, int] | None:
+    # A link to any other place is not followed, because its filesystem may hang.
+    with contextlib.suppress(OSError):
+        if link.lstat().st_mode & stat.S_IWUSR and link.readlink().is_relative_to(point):
+            found = link.stat()
+            return found.st_dev, found.st_ino
+    return None
+
+
+@contextlib.contextmanager
+def _opened_in(top: int, path: str) -> Iterator[int]:
+    """Yield a descriptor of a path from `_tree`. Raises OSError if a link has replaced a part."""
+    with contextlib.ExitStack() as stack:
+        descriptor = top
+        for name in Path(path).parts:
+            flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+            descriptor = os.open(name, flags, dir_fd=descriptor)
+            stack.callback(os.close, descriptor)
+        yield descriptor
 
 
 def _change(directory: str, *, is_immutable: bool) -> bool:
@@ -91,8 +174,9 @@ def _change(directory: str, *, is_immutable: bool) -> bool:
 
 def _clear(descriptor: int) -> None:
     _set_flags(descriptor, _flags_of(descriptor) & ~_IMMUTABLE)
-    with contextlib.suppress(OSError):
-        os.removexattr(descriptor, _MARK)
+    for mark in (_MARK, _HIDDEN_MARK):
+        with contextlib.suppress(OSError):
+            os.removexattr(descriptor, mark)
 
 
 def _flags_of(descriptor: int) -> int:

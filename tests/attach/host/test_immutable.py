@@ -5,7 +5,8 @@ import subprocess
 
 import pytest
 
-from repl.attach.host.immutable import protect_if_bare, unprotect
+from repl.attach.host import immutable
+from repl.attach.host.immutable import protect_hidden, protect_if_bare, unprotect, unprotect_hidden
 from tests.support.attached import own_mounts
 from tests.support.immutable import make_removable
 from tests.support.probes import no_immutable_attribute
@@ -40,3 +41,49 @@ def test_directory_with_files_or_a_missing_one_is_left_alone(point):
     protect_if_bare(str(point / "missing"))
     (point / "stray").unlink()
     assert not os.listdir(point)
+
+
+@pytest.fixture
+def rows(point):
+    (point / "base").mkdir()
+    (rows := point / "base" / "rows").touch()
+    return rows
+
+
+def test_files_under_a_mount_refuse_writes_until_that_is_undone(point, rows):
+    with own_mounts():
+        subprocess.run(["mount", "-t", "tmpfs", "none", point], check=True)
+        protect_hidden(str(point))
+        (point / "file").touch()
+        subprocess.run(["umount", point], check=True)
+    assert not any(os.access(each, os.W_OK) for each in (point, rows.parent, rows))
+    unprotect_hidden(str(point))
+    assert all(os.access(each, os.W_OK) for each in (point, rows.parent, rows))
+
+
+def test_links_lead_the_attribute_to_no_other_file(point, tmp_path):
+    (outside := tmp_path / "outside").touch()
+    (point / "hard").hardlink_to(outside)
+    (point / "soft").symlink_to(outside)
+    (point / "folder").symlink_to(tmp_path)
+    protect_hidden(str(point))
+    assert os.access(outside, os.W_OK) and os.access(tmp_path, os.W_OK)
+
+
+def test_attribute_that_an_operator_has_set_stays(point, rows):
+    subprocess.run(["chattr", "+i", rows], check=True)
+    protect_hidden(str(point))
+    unprotect_hidden(str(point))
+    assert not os.access(rows, os.W_OK)
+
+
+def test_tree_with_a_file_that_is_being_written_is_left_alone(point, rows):
+    with rows.open("w"):
+        protect_hidden(str(point))
+    assert os.access(point, os.W_OK) and os.access(rows, os.W_OK)
+
+
+def test_large_tree_is_left_alone(point, rows, monkeypatch):
+    monkeypatch.setattr(immutable, "HIDDEN_FILES_MAX", 2)
+    protect_hidden(str(point))
+    assert os.access(point, os.W_OK)

@@ -1,10 +1,16 @@
-"""A mount that is lost under its services. No attribute protects a directory that has files."""
+"""A mount that is lost under its services, whose mount point has files."""
 
+import asyncio
 import shlex
 import subprocess
 
 import pytest
 
+from repl.attach.host import mounts
+from repl.attach.host.host import Host
+from repl.config.services import parse_service
+from repl.node.supervisor.services.kinds.mount import MountService
+from repl.node.supervisor.services.site import Site
 from tests.e2e.services.test_ended_service import format_and_start
 from tests.support.attached import attaching_pair, mount_point
 from tests.support.daemon import wait_for
@@ -16,7 +22,7 @@ PROGRAM = """#!/bin/sh
 here=$(dirname "$0")
 case $2 in
     start) echo row >>"$1/rows" && sync "$1/rows" && echo row >>"$here/acked" && touch "$here/on" ;;
-    stop) while test -e "$here/slow"; do touch "$here/stops"; sleep 0.1; done ;;
+    stop) rm -f "$here/on"; while test -e "$here/slow"; do touch "$here/stops"; sleep 0.1; done ;;
     monitor) test -e "$here/on" ;;
 esac
 """
@@ -68,6 +74,48 @@ def test_bind_mount_does_not_pass_for_the_lost_mount(alpha):
         expect_all_rows_after_the_restart(alpha)
     finally:
         subprocess.run(["umount", export], check=False, capture_output=True)
+
+
+def test_bind_mount_does_not_pass_for_a_mount_that_was_lost_during_a_crash(alpha):
+    export = alpha.folder / "export"
+    export.mkdir()
+    subprocess.run(["mount", "--bind", mount_point(alpha), export], check=True)
+    try:
+        site = Site("r0", "", alpha.folder / "s", 3, "", bool, bool, print, alpha.folder)
+        left_by_crash = MountService(parse_service(f"mount:{mount_point(alpha)}"), site)
+        assert not asyncio.run(left_by_crash.why_lost())
+        alpha.kill()
+        subprocess.run(["umount", mount_point(alpha)], check=True)
+        assert asyncio.run(left_by_crash.why_lost())
+    finally:
+        subprocess.run(["umount", export], check=False, capture_output=True)
+
+
+@pytest.mark.parametrize("name", ["rows", "new"])
+def test_hidden_files_refuse_writes_when_the_mount_is_lost(alpha, name):
+    (alpha.folder / "slow").touch()  # so that the mount does not return
+    alpha.ctl_ok("detach", "r0", "--force")
+    try:
+        with pytest.raises(PermissionError):
+            (mount_point(alpha) / name).write_text("row")
+    finally:
+        (alpha.folder / "slow").unlink()
+
+
+def test_directory_that_a_force_detach_has_protected_stays_so_under_the_services(alpha):
+    point = mount_point(alpha)
+    alpha.ctl_ok("services", "stop", "r0")
+    (point / "rows").unlink()
+    alpha.ctl_ok("mount", "r0", str(point))
+    Host().protect_points([mounts.at(Host().mounts(), str(point))])
+    alpha.ctl_ok("services", "start", "r0")
+    (alpha.folder / "slow").touch()
+    alpha.ctl_ok("umount", str(point))
+    try:
+        with pytest.raises(PermissionError):
+            (point / "stray").touch()
+    finally:
+        (alpha.folder / "slow").unlink()
 
 
 @pytest.fixture

@@ -8,7 +8,9 @@ import errno
 import os
 import shlex
 import sys
+import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -21,7 +23,7 @@ from repl.api.jobs import (
 )
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host, tool_missing
-from repl.attach.host.immutable import protect_covered, protect_if_bare, unprotect
+from repl.attach.host.immutable import protect_hidden, protect_if_bare, unprotect, unprotect_hidden
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
 from repl.attach.mount.mount import check_options
@@ -44,6 +46,9 @@ ATTRIBUTE_TIMEOUT_S: Final = 2.0
 PROBE_TIMEOUT_S: Final = 1.0
 #: The programs without which no volume is mounted and unmounted.
 _TOOLS: Final = ("blkid", "mount", "umount")
+
+#: By directory. A change of its attributes may outlast its time limit, and the next must follow it.
+_attribute_locks: Final = defaultdict[str, threading.Lock](threading.Lock)
 
 
 def is_mounted(site: Site) -> bool:
@@ -138,7 +143,7 @@ class MountService(AttachedService):
         hides_files = self._has_files and not is_mounted(self._site)
         mounted = await self._mount()
         self._point = mounted["directory"]
-        await self._protect_covered()
+        await self._protect_hidden()
         is_adopted = not mounted.get("attached")
         if hides_files:
             text = f"{self._directory} was not empty; the mount hides files that are not replicated"
@@ -205,8 +210,14 @@ class MountService(AttachedService):
         self._point = ""
         if self.is_outlived:
             await self._protect()  # its start may have ended before it got that far
+            await self._protect_hidden()
         else:
             await self._unprotect()
+
+    async def bar(self) -> None:
+        await self._inspect(self._find_obstacle)
+        await self._protect()
+        await self._protect_hidden()
 
     async def close(self) -> None:
         if self._was_immutable is not None:  # it was outlived, or a start has found no filesystem
@@ -217,22 +228,25 @@ class MountService(AttachedService):
         if self._was_immutable is None:
             self._was_immutable = bool(was_immutable)
 
-    async def _protect_covered(self) -> None:
-        """Protect the directory under a mount, if the start has found the volume attached."""
-        if self._was_immutable is None:
-            self._was_immutable = False
-            point = self._point
-            await self._change_attribute(lambda _directory: protect_covered(point, marks=False))
+    async def _protect_hidden(self) -> None:
+        """Protect what `_protect` cannot: a directory that has files, or was covered already."""
+        self._was_immutable = bool(self._was_immutable)
+        await self._change_attribute(lambda path: protect_hidden(os.path.realpath(path)))
 
     async def _unprotect(self) -> None:
         was_immutable, self._was_immutable = self._was_immutable, None
+        await self._change_attribute(lambda path: unprotect_hidden(os.path.realpath(path)))
         if not was_immutable:
             await self._change_attribute(unprotect)
 
     async def _change_attribute(self, change: Callable[[str], bool | None]) -> bool | None:
+        def change_in_turn() -> bool | None:
+            with _attribute_locks[self._directory]:
+                return change(self._directory)
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ATTRIBUTE_TIMEOUT_S):
-                return await in_thread(partial(change, self._directory), f"protect {self.name}")
+                return await in_thread(change_in_turn, f"protect {self.name}")
         return None
 
     async def _take_down(self) -> None:
@@ -258,8 +272,18 @@ class MountService(AttachedService):
         """Return whether the mount that was started is gone. A bind mount of it may remain."""
         return bool(self._point) and mounts.at(_mounts_of(self._site), self._point) is None
 
+    async def _is_only_elsewhere(self) -> bool:
+        """Like `_has_left_directory`, but also for a mount that a crashed daemon has started."""
+        if self._point:
+            return self._has_left_directory()
+        with contextlib.suppress(OSError):  # the timeout too
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                point = await in_thread(partial(os.path.realpath, self._directory), "find a path")
+            return mounts.at(_mounts_of(self._site), point) is None
+        return False
+
     async def why_lost(self) -> str:
-        if not is_mounted(self._site) or self._has_left_directory():
+        if not is_mounted(self._site) or await self._is_only_elsewhere():
             return f"{self._directory} is no longer mounted"
         return await self._why_broken()
 
