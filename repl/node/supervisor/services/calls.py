@@ -22,6 +22,30 @@ async def presence_of(service: Service) -> Presence:
         return Presence.UNKNOWN
 
 
+async def hides_user(service: Service) -> bool:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await service.hides_user()
+    except OSError:  # the timeout too
+        return False
+
+
+async def is_stopped_in_vain(service: Service) -> bool:
+    """Stop a program that counts as stopped, if it shows signs of life. Return whether it stays."""
+    timeout_s = CHECK_TIMEOUT_S + 3 * service.settings.monitor_timeout_s
+    with contextlib.suppress(OSError):  # the timeout too
+        async with asyncio.timeout(timeout_s):
+            if not await service.may_be_stray():
+                return False
+    # A stop that needs the volume fails, and that says nothing about the program.
+    with contextlib.suppress(ReplError):
+        await limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
+    with contextlib.suppress(OSError):
+        async with asyncio.timeout(timeout_s):
+            return await service.is_still_stray()
+    return False
+
+
 async def why_lost(service: Service) -> str:
     """Return why a started service no longer runs; "" if it does, or that cannot be found out."""
     try:

@@ -31,6 +31,8 @@ from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.calls import (
     CHECK_TIMEOUT_S,
     close_quietly,
+    hides_user,
+    is_stopped_in_vain,
     limited,
     presence_of,
     why_lost,
@@ -521,6 +523,7 @@ class Runner:
             self._must_restart = True
             return
         await self._stop_abandoned()
+        await self._stop_strays()
         if not await self._are_survivors_gone() or not await self._is_group_ready():
             return
         for index, service in enumerate(self.services):
@@ -541,6 +544,34 @@ class Runner:
             except ReplError:
                 self._survivors.abandon(service, await presence_of(service))
             self._save_leftovers()
+
+    async def _stop_strays(self) -> None:
+        """Stop the programs that run without their data. Their `start` would adopt them.
+
+        Someone else has started such a program, or its stop has missed it.
+        """
+        known = {each.name for each in (*self._started, *self._survivors.abandoned)}
+        stopped = [each for each in self.services if is_program(each) and each.name not in known]
+        attached = self._attached if stopped else []
+        missing = [each for each in attached if each not in self._started and await why_lost(each)]
+        # A program on a present mount is adopted, unless it may be older than that mount.
+        covering = [each for each in attached if each not in missing and await hides_user(each)]
+        if not (suspects := without_data(stopped, self.services, [*missing, *covering])):
+            return
+        try:
+            # A `monitor` or a `stop` may write, or wake a daemon that does.
+            for each in missing:
+                with contextlib.suppress(ReplError):  # its start reports that
+                    await limited(each, "start", each.bar(), CHECK_TIMEOUT_S)
+            for service in reversed(suspects):
+                if await is_stopped_in_vain(service):
+                    self._survivors.abandon(service, Presence.ALIVE)
+                    self._save_leftovers()
+        finally:
+            if self._survivors.abandoned or self._in_doubt:
+                self._outlived.update(missing)
+            else:
+                await asyncio.gather(*map(close_quietly, missing))
 
     async def _are_survivors_gone(self) -> bool:
         """Give up if a mount would appear under a program, unless an operator has ended that."""

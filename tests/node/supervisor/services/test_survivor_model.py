@@ -24,7 +24,7 @@ SHORT_LISTS = [[MOUNT, "unit:a"], [MOUNT, "unit:b"]]
 TROUBLES = ["start fails", "start is slow", "stop fails", "stop needs data", "stop lies", "hangs"]
 TROUBLES += ["stop needs pid file"]
 STEPS = ["trouble"] * 3 + ["repeat", "look", "serve", "leave", "hand_over", "hold", "retry"]
-STEPS += ["lose_mount", "exit", "crash", "change"]
+STEPS += ["lose_mount", "exit", "crash", "change", "start_by_hand"]
 SEEDS = 1000
 LENGTH = 20
 
@@ -46,6 +46,13 @@ class Mount(Service):
         if world.is_mounted and world.alive and world.is_held_open and not self.must_force:
             raise self.failure("stop", "it is busy")
         world.unmount()
+        world.is_barred = self.is_outlived
+
+    async def bar(self):
+        self.world.is_barred = True
+
+    async def close(self):
+        self.world.is_barred = False
 
     async def why_lost(self):
         return "" if self.world.is_mounted else "it is gone"
@@ -124,8 +131,8 @@ class World:
         self.is_held_open = self.random.random() < 0.5
         self.site = Site("db", "a", folder / "s", 3, "", bool, bool, lambda *_, **__: None, folder)
         self.start = list(map(parse_service, LISTS[0]))
-        self.is_mounted = self.has_started_bare = False
-        self.troubles, self.alive = set(), set()
+        self.is_mounted = self.has_started_bare = self.is_barred = False
+        self.troubles, self.alive, self.by_hand = set(), set(), set()
         #: The programs that have outlived a mount, and those of them that have got another.
         self.stale, self.overwriters = set(), set()
         self.left, self.trace = [], [seed]
@@ -149,6 +156,7 @@ class World:
     def end(self, name):
         self.alive.discard(name)
         self.stale.discard(name)
+        self.by_hand.discard(name)
 
     async def trouble(self):
         trouble = self.random.choice(PROGRAMS), self.random.choice(TROUBLES)
@@ -193,6 +201,14 @@ class World:
     async def exit(self):
         self.end(self.random.choice(PROGRAMS))
 
+    async def start_by_hand(self):
+        """Only a listed program whose processes can be seen is guarded."""
+        name = self.random.choice(self.start[1:]).name
+        if self.is_seen and not self.is_mounted and name not in self.alive:
+            self.alive.add(name)
+            self.by_hand.add(name)
+            self.unmount()
+
     async def crash(self):
         for task in self.runner._tasks:
             task.cancel()
@@ -201,6 +217,8 @@ class World:
     async def change(self):
         entries = self.random.choice(LISTS + SHORT_LISTS * self.is_seen)
         self.start = list(map(parse_service, entries))
+        for name in self.by_hand - {each.name for each in self.start}:
+            self.end(name)  # it is no service any more, and never ran as one
         self.runner.change(self.start)
         return entries
 
@@ -270,6 +288,27 @@ def test_the_model_finds_a_start_without_the_mount(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Runner, "_is_data_there", always)
     assert first_overwrite(tmp_path)
+
+
+def test_the_model_finds_an_adopted_stray(tmp_path, monkeypatch):
+    async def nothing(_runner):
+        pass
+
+    monkeypatch.setattr(Runner, "_stop_strays", nothing)
+    assert first_overwrite(tmp_path)
+
+
+def test_search_for_strays_leaves_the_mount_point_barred_to_a_survivor(tmp_path):
+    async def is_barred():
+        world = World(0, tmp_path)
+        await world.settle()
+        world.troubles = {("unit:a", "stop fails")}
+        for step in (world.leave, world.serve):
+            await step()
+            await world.settle()
+        return world.is_barred
+
+    assert asyncio.run(is_barred())
 
 
 def test_programs_that_are_seen_to_be_gone_need_no_operator(tmp_path):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import shlex
+import time
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -118,6 +119,25 @@ class CommandService(Service):
         if self.settings.monitor and not await self._why_monitor_fails():
             return Presence.ALIVE
         return await in_thread(self._offspring.look, f"find the processes of {self.name}")
+
+    async def may_be_stray(self) -> bool:
+        if self.settings.monitor:
+            if not await self._why_monitor_fails():
+                return True
+            note = partial(self._offspring.note_telling_monitor, self.settings.words[0])
+            await in_thread(note, "note a monitor")
+        return await in_thread(self._offspring.has_marked, f"find the processes of {self.name}")
+
+    async def is_still_stray(self) -> bool:
+        deadline_s = time.monotonic() + BUSY_S
+        while await self.may_be_stray():  # it may be exiting
+            if time.monotonic() > deadline_s:
+                # A process may be a helper, and some monitors succeed whatever runs.
+                read_note = partial(self._offspring.has_telling_monitor, self.settings.words[0])
+                is_telling = await in_thread(read_note, "read a note")
+                return self.settings.monitor and is_telling and not await self._why_monitor_fails()
+            await asyncio.sleep(RETRY_PAUSE_S)
+        return False
 
     async def why_lost(self) -> str:
         if why := await self._why_monitor_fails():

@@ -287,6 +287,9 @@ class MountService(AttachedService):
             return f"{self._directory} is no longer mounted"
         return await self._why_broken()
 
+    async def hides_user(self) -> bool:
+        return await in_thread(partial(_has_hidden_user, self._directory), "find users")
+
     async def _why_broken(self) -> str:
         """Return why the mounted filesystem takes no writes; "" if it does, or shall not."""
         if (mount := mount_of(self._site)) is None:
@@ -330,6 +333,24 @@ class MountService(AttachedService):
         if error.code == "MOUNT_BUSY":
             next_step = f"stop what uses {self._directory} on {self._site.node}"
         return super()._failed(verb, error, next_step)
+
+
+def _has_hidden_user(directory: str) -> bool:
+    """Return whether a process is in the directory under a mount, or has a file of it open."""
+    point = Path(os.path.realpath(directory))
+    below = point.parent.stat().st_dev
+
+    def is_hidden(link: Path) -> bool:
+        try:
+            return link.readlink().is_relative_to(point) and link.stat().st_dev == below
+        except OSError:
+            return False
+
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has ended
+            if any(map(is_hidden, (process / "cwd", *(process / "fd").iterdir()))):
+                return True
+    return False
 
 
 def _answers_with_eio(point: str) -> bool:

@@ -52,6 +52,7 @@ class Offspring:
         self.id = hashlib.sha256(identity.encode()).hexdigest()[:16]
         file_name = hashlib.sha256(name.encode()).hexdigest()[:16]
         self._path = processes_folder(site.run, site.volume) / file_name
+        self._monitor_path = self._path.with_suffix(".monitor")
         #: An unmarked process may be the service's if it was created between these times.
         self._from_ticks = math.inf
         self._until_ticks = math.inf
@@ -113,6 +114,23 @@ class Offspring:
             self._save(noted | marked)
         return any(e.process.alive if e.is_marked else _lasts(e) for e in noted | marked)
 
+    def has_marked(self) -> bool:
+        """Return whether a marked process exists. It may be only a helper, so it is not noted."""
+        return bool(self._marked_among(_processes()))
+
+    def note_telling_monitor(self, program: str) -> None:
+        """Take it that the program's `monitor` has failed while the service was stopped."""
+        with contextlib.suppress(OSError):
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._monitor_path.write_text(_version_of(program))
+
+    def has_telling_monitor(self, program: str) -> bool:
+        """Return whether a `monitor` that succeeds proves that the service runs."""
+        try:
+            return self._monitor_path.read_text() == _version_of(program)
+        except OSError:
+            return False
+
     def forget(self) -> None:
         with contextlib.suppress(OSError):
             self._path.unlink()
@@ -169,6 +187,10 @@ class Offspring:
             new.rename(self._path)
         except OSError:
             self.forget()
+
+
+def _version_of(program: str) -> str:
+    return str(os.stat(program).st_mtime_ns)
 
 
 def _now_ticks() -> int:

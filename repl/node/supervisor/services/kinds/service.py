@@ -91,6 +91,9 @@ class Service(ABC):
     async def cut_off(self) -> None:  # noqa: B027  (most kinds have nothing to do)
         """Do what cannot wait for `stop`, because this node has lost the volume."""
 
+    async def bar(self) -> None:  # noqa: B027
+        """Have writes to the place of this stopped service fail, until its `close` or `stop`."""
+
     async def close(self) -> None:  # noqa: B027
         """Undo what the stopped service has left for later ones. None of them runs any more."""
 
@@ -106,6 +109,18 @@ class Service(ABC):
     async def presence(self) -> Presence:
         """Return what is known of its processes, after a stop that has failed."""
         return Presence.UNKNOWN
+
+    async def hides_user(self) -> bool:
+        """Return whether a process uses a directory or a file that this service covers."""
+        return False
+
+    async def may_be_stray(self) -> bool:
+        """Return whether there is a sign that it runs, although it counts as stopped."""
+        return await self.presence() is Presence.ALIVE
+
+    async def is_still_stray(self) -> bool:
+        """Return whether it is certain to run after the stop that `may_be_stray` has caused."""
+        return await self.may_be_stray()
 
     async def is_left(self) -> bool:
         """Return whether a process of it could still write to a volume, after its stop."""
