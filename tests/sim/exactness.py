@@ -82,6 +82,10 @@ class Exactness:
     def on_swap(self) -> None:
         self._excuse = "the new pair was never in sync"
 
+    def on_set_back(self, node: Node) -> None:
+        if node.name in self._crashed:
+            self._excuse = f"only its intents tell what {node.name} wrote beside its newcomer"
+
     def on_fork_discarded(self, node: Node) -> None:
         if node.name in self._crashed:
             self._excuse = f"only its intents tell what {node.name} wrote in its own generation"

@@ -751,6 +751,8 @@ class Node:
             self.say(f"{note.code or note.level}: {note.text}")
             if note.code == "FORK_DISCARDED":
                 self.world.exactness.on_fork_discarded(self)
+            elif note.code == "MOVE_SET_BACK":
+                self.world.exactness.on_set_back(self)
             if self.snapshots is not None:
                 self.world.snapshots.on_note(self, note)
         for number, verdict in box.answers:
