@@ -161,7 +161,13 @@ def _next_steps(found: dict[str, Any]) -> Iterator[Step | str]:
             )
         )
     if found["damaged_snapshots"] and run is not None and run["heals"]:
-        yield f"the peer has not replaced these snapshots:  replctl snapshot delete {name} NAME"
+        # Copies that are damaged in different blocks can still be read in full.
+        yield "the peer has not replaced these snapshots, so copy what you need from them"
+        yield Step(
+            "then delete them",
+            f"replctl snapshot delete {name} NAME",
+            loses="what is still intact in them",
+        )
     elif found["damaged_snapshots"]:
         yield f"delete these snapshots, or take the peer's:  replctl verify {name} --heal"
     if found["lost_bytes"]:

@@ -58,6 +58,12 @@ def test_a_lost_block_is_damaged_on_all_three():
     assert "all three (lost)" in result(found(BLOCK | {"lost": True}))
 
 
+def test_a_snapshot_that_no_heal_replaces_is_to_be_saved_before_it_is_deleted():
+    damaged = [{"name": "old", "damaged_on": node} for node in NODES]
+    save, delete = result(found(heals=True) | {"damaged_snapshots": damaged}).split("\nNext  ")[1:]
+    assert "copy what you need" in save and "this loses" in delete
+
+
 def lost_with_a_copy(*, is_current):
     copy = {"offset": 0, "length": 4096, "made_at_s": 1, "snapshot": None, "backup": "b"}
     copies = [copy | {"is_current": is_current, "command": "COMMAND"}]

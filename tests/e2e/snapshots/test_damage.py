@@ -114,6 +114,16 @@ def test_a_trim_of_a_hole_that_is_damage_leaves_the_snapshot_as_it_was(served, d
     assert not damaged_names(node)
 
 
+def test_copies_that_are_damaged_in_different_blocks_can_be_read_in_full(served):
+    content = fill(served)
+    steps.create(served.alpha, "old")
+    damage(served.alpha, ONE)
+    damage(served.beta, OTHER)
+    steps.write(served.alpha, (ONE, OTHER + BLOCK - ONE))
+    served.alpha.ctl("verify", "r0", "--heal")
+    assert [steps.read(node, "r0@old") == content for node in served.nodes] == [True, True]
+
+
 def test_damage_that_both_nodes_save_stays_unreadable_after_a_crash(served):
     fill(served)
     steps.create(served.alpha, "old")
