@@ -25,6 +25,11 @@ class Ranges:
         """Return (start, end) of each range."""
         return list(zip(self._starts, self._ends, strict=True))
 
+    def overlaps(self, start: int, end: int) -> bool:
+        """Return whether any range shares a byte with this one."""
+        index = bisect_right(self._ends, start)
+        return index < len(self._starts) and self._starts[index] < end
+
     def claim(self, start: int, end: int) -> bool:
         """Add a range unless it overlaps an existing one. Return whether it was added."""
         # If any range overlaps, then so does the first one that ends after `start`.

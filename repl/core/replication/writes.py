@@ -637,6 +637,27 @@ class ClientWrites:
         """Return whether a launched write into start..end has yet to reach the local backing."""
         return any(offset < end and start < offset + length for offset, length in self._unwritten())
 
+    def unapplied_in(self, start: int, end: int) -> list[Write]:
+        """Return the admitted writes into start..end that have yet to reach the local backing.
+
+        It recalls those in the lane, so that their ends cause turns.
+        """
+        if self.locks.in_lane:
+            self._volume.lane.recall_range(start, end)
+        if not self.locks.ranges.overlaps(start, end):
+            return []
+        return [
+            write
+            for write in self.in_flight.values()
+            if write.offset < end and start < write.offset + write.length
+            if self.is_unapplied(write)
+        ]
+
+    def is_unapplied(self, write: Write) -> bool:
+        """Return whether an admitted write has neither reached the backing nor been abandoned."""
+        is_in_flight = self.in_flight.get(write.op) is write
+        return is_in_flight and (write.stage is _UNSENT or write.op in self._applying)
+
     def applying_from(self, start: int, end: int) -> int:
         """Return the lowest offset in start..end where a pending local write begins, or `end`."""
         return min((at for at, _length in self._unwritten() if start <= at < end), default=end)

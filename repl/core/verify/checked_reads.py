@@ -19,6 +19,8 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of, overlapping
 from repl.core.model.outbox import Op
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
+from repl.core.model.write import Write
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.state import VerifyState
@@ -57,14 +59,20 @@ class CheckedReads:
         self,
         volume: VolumeState,
         state: VerifyState,
+        writes: ClientWrites,
         urgent: Urgent,
         on_seen: Callable[[Seen], None],
     ) -> None:
         self._volume = volume
         self._state = state
+        self._writes = writes
         self._urgent = urgent
         self._on_seen = on_seen
         self._reads: dict[Op, _Read] = {}
+        #: The reads that wait for writes: those writes, and the call that begins the read anew.
+        self._behind: list[tuple[list[Write], Callable[[], None]]] = []
+        #: For each such read, the mask of its blocks that were covered when it began to wait.
+        self._covered_then: dict[Op, int] = {}
         self._agreed: Mismatches = {}
         self._unhealed: Mismatches = {}
         #: The checks that have not begun, and the number of those that have.
@@ -88,7 +96,7 @@ class CheckedReads:
     def cover_of(self, offset: int, length: int) -> Cover | None:
         """Describe the whole blocks of a read, if any is to be compared.
 
-        Call it when the data has been read. Each earlier write has then uncovered its blocks.
+        Call it when the read goes to the disk. Each earlier write has then uncovered its blocks.
         """
         if not self.is_on:
             return None
@@ -97,6 +105,38 @@ class CheckedReads:
         if end < coverage.uncovered.size_bytes:
             end -= end % BLOCK_BYTES
         return coverage.cover_if_any(start, end - start) if start < end else None
+
+    @property
+    def awaits_writes(self) -> bool:
+        """Whether `poll` has work."""
+        return bool(self._behind)
+
+    def defers(self, read: Op, span: Span, again: Callable[[], None]) -> bool:
+        """Return whether a read must wait for writes. A later `poll` then calls `again`.
+
+        A write uncovers its blocks before it changes them, so their old content would go unchecked.
+        A read waits anew only if a further block has lost its digest, so writes cannot starve it.
+        """
+        covered_then = self._covered_then.pop(read, None)
+        writes = self._writes.unapplied_in(span[0], sum(span)) if self._may_defer else []
+        if not writes:
+            return False
+        cover = self.cover_of(*span)
+        covered = 0 if cover is None else cover.covered
+        if covered_then is not None and not covered_then & ~covered:
+            return False
+        _add(self._covered_then, {read: covered})
+        self._behind.append((writes, again))
+        return True
+
+    def poll(self) -> None:
+        """Begin the reads anew whose writes have reached the backing."""
+        behind, self._behind = self._behind, []
+        for writes, again in behind:
+            if self._may_defer and any(map(self._writes.is_unapplied, writes)):
+                self._behind.append((writes, again))
+            else:
+                again()
 
     def judge(self, read: Op, mismatches: Mismatches, again: Callable[[], None]) -> Answer:
         """Decide on a read. After `WAIT`, `again` is called once, and perhaps at once."""
@@ -138,6 +178,11 @@ class CheckedReads:
             self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
             for blocks in (self._unhealed, self._agreed):
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
+
+    @property
+    def _may_defer(self) -> bool:
+        """Whether reads wait for writes. On a full disk, that could take hours."""
+        return self.is_on and not self._volume.full
 
     @property
     def _lists_unhealed(self) -> bool:

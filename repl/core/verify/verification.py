@@ -107,7 +107,7 @@ class Verification(Feature):
         self.zeroes = Zeroes(volume, self.replica, writes)
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
-        self.checked_reads = CheckedReads(volume, self.state, self.urgent, self._note)
+        self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note)
         writes.heals.healer = PartialWrites(volume, self.state, lambda: self.results, self.urgent)
         self._background = Background(volume, self.count_client_requests, self._note)
         self._forgotten = Forgotten(
@@ -227,6 +227,13 @@ class Verification(Feature):
     def cover_of_read(self, offset: int, length: int) -> Cover | None:
         """Return the blocks of a client's read to compare; see `CheckedReads.cover_of`."""
         return self.checked_reads.cover_of(offset, length)
+
+    def defers_read(self, read: Op, span: Span, again: Callable[[], None]) -> bool:
+        """Return whether a client's read must wait for writes; see `CheckedReads.defers`."""
+        is_deferred = self.checked_reads.defers(read, span, again)
+        if is_deferred:
+            self.is_active = True
+        return is_deferred
 
     def judge_read(self, read: Op, mismatches: Mismatches, again: Callable[[], None]) -> Answer:
         """Decide on a read that has met a mismatch; see `CheckedReads.judge`."""
@@ -403,10 +410,11 @@ class Verification(Feature):
         for checks in self._all_checks:
             checks.replicas.check_term()
         self.rescue.poll()
+        self.checked_reads.poll()
         overtaking.begin_checks(self._volume, self._writes, self._links.checks, self._alone)
         is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
         # A background pass rests nearly always, and a poll would then only slow the clients.
-        is_checking |= self._forgotten.is_checking
+        is_checking |= self._forgotten.is_checking or self.checked_reads.awaits_writes
         self.is_active = is_checking or bool(self._sweep) or self.rescue.is_running
 
     def tick(self) -> None:

@@ -84,6 +84,24 @@ def test_data_that_has_become_a_hole_is_healed(small_pair):
     assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
 
 
+@slow
+@pytest.mark.parametrize("is_write_first", [True, False])
+def test_a_read_beside_a_write_gets_the_old_block_or_the_new_one(small_pair, is_write_first):
+    start_covered(small_pair)
+    wait_cold(*small_pair.nodes)
+    with connected(small_pair.alpha) as client:
+        for offset in range(UNSAMPLED % MIB + MIB, len(DATA), MIB):
+            damage(small_pair.alpha, offset)
+            forget_cached(small_pair.alpha.backing())
+            buffer = libnbd.load().Buffer(BLOCK)
+            requests = [(client.aio_pwrite, block_at(0)), (client.aio_pread, buffer)]
+            for send, data in requests if is_write_first else reversed(requests):
+                send(data, offset)
+            while client.aio_in_flight():
+                client.poll(-1)
+            assert buffer.to_bytearray() in (block_at(offset), block_at(0))
+
+
 def punch_hole(backing, offset):
     hole = f"--offset={offset}", f"--length={BLOCK}"
     subprocess.run(["fallocate", "--punch-hole", *hole, backing], check=True)

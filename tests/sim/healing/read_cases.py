@@ -8,17 +8,19 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from unittest import mock
 
 from repl.core.model import condemned
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import checked_reads
+from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
-from tests.sim.ledger import OpKind
+from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node
 from tests.sim.scenario import Scenario
 from tests.sim.verifying.seeds import run_order
@@ -68,6 +70,33 @@ def a_read_heals_its_block(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
     read(pair.scenario)
     expect_healed(pair.primary)
+
+
+def begin_write(pair: Pair, offset: int) -> None:
+    """Return when a write has uncovered its block, and waits for its intent."""
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    client.submit(Op(pair.world.next_version(), OpKind.WRITE, offset, BLOCK_BYTES, False))
+    pair.until(lambda: pair.primary.core.coverage.uncovered.any_in(offset, 1))
+
+
+def defer_read(pair: Pair, resumed: list[None]) -> bool:
+    """Return whether the read of two blocks at `AT` has to wait."""
+    defers_read = pair.primary.core.verification.defers_read
+    answers: list[bool] = []
+    span = AT, 2 * BLOCK_BYTES
+    pair.primary.turn(lambda: answers.append(defers_read(span, span, lambda: resumed.append(None))))
+    return answers[0]
+
+
+@case
+def a_read_waits_for_the_write_that_has_uncovered_its_damage(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    begin_write(pair, AT)
+    resumed: list[None] = []
+    if defer_read(pair, resumed):
+        pair.until(lambda: resumed)
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the read gets unchecked damage")
 
 
 @case

@@ -22,6 +22,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "read-passes-a-write-that-has-uncovered-its-block",
+        "a_read_waits_for_the_write_that_has_uncovered_its_damage",
+        Edit("CheckedReads.defers", "if not writes:", "if True:"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "read-resumes-before-its-write-is-applied",
+        "a_read_waits_for_the_write_that_has_uncovered_its_damage",
+        Edit("CheckedReads.poll", "any(map(self._writes.is_unapplied, writes))", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
         "mismatch-is-a-verdict",
         "a_misread_is_only_read_again",
         Edit("CheckedReads.judge", "past.attempts == ATTEMPTS_MAX", "True"),

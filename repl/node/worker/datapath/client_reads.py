@@ -42,6 +42,9 @@ POOLED_READ_BYTES_MAX: Final = 256 << 20
 SPARE_READ_BYTES_MAX: Final = 16 << 20
 
 _Holes = list[tuple[int, int]]
+#: What goes to the disk with a read. The disk's queue keeps later writes behind it, so the cover
+#: stays true for its data.
+_Context = tuple[Request, _Holes | None, Chunk | None, Cover | None]
 
 
 class _Read(NamedTuple):
@@ -111,6 +114,8 @@ class ClientReader:
         if request.command == NBD_CMD_READ:
             if self._volume.damaged and self._reads_around_damage(request):
                 return
+            if self._checks.defers(request):
+                return
             if not self._is_direct:
                 self._read(request, answered)
             else:
@@ -152,14 +157,15 @@ class ClientReader:
                 at = max(offset, min(fetched.lost)[0])
                 connection.reply(request, errno.EIO, text="damaged, with no good replica", at=at)
                 connection.send_replies()
-            else:
+            elif not self._checks.defers(request):
                 patch = partial(self._patch, fetched.patches)
-                self._disk.read(offset, length, bytearray(length), patch, (request, None, None))
+                context = request, None, None, self._checks.cover_of(request)
+                self._disk.read(offset, length, bytearray(length), patch, context)
 
         return self._volume.verification.fetch_damaged(offset, length, on_fetched)
 
     def _patch(self, patches: list[tuple[int, bytes]], io: Io) -> None:
-        request = cast("tuple[Request, None, None]", io.context)[0]
+        request = cast(_Context, io.context)[0]
         if io.error is None:
             data = bytearray(cast(Buffer, io.result))
             for offset, block in patches:
@@ -247,7 +253,8 @@ class ClientReader:
         if cached:
             self._check(_Read(request, buffer, holes, hold), cover, answered)
             return
-        self._disk.read(request.offset, length, buffer, self._on_ended, (request, holes, hold))
+        context = request, holes, hold, cover
+        self._disk.read(request.offset, length, buffer, self._on_ended, context)
 
     def _check(self, read: _Read, cover: Cover | None, answered: list[Responder]) -> None:
         """Queue the reply to a read, unless it must wait for its digests or for a heal."""
@@ -301,7 +308,8 @@ class ClientReader:
         length = request.length
         hold = self._pool.take(length) if length > IN_PLACE_BYTES_MIN else None
         into = None if hold is None else hold.view[:length]
-        self._disk.read(request.offset, length, into, self._on_ended, (request, None, hold))
+        context = request, None, hold, self._checks.cover_of(request)
+        self._disk.read(request.offset, length, into, self._on_ended, context)
 
     def send_ended(self, paused: bool) -> None:
         """Send the data of the reads that the disk has ended. Call it inside their turn.
@@ -317,7 +325,7 @@ class ClientReader:
         paused = paused or volume.is_revalidating or volume_now_s() - volume.now > PAUSE_S
         answered: list[Responder] = []
         for io in ended:
-            request, holes, hold = cast("tuple[Request, _Holes | None, Chunk | None]", io.context)
+            request, holes, hold, cover = cast(_Context, io.context)
             connection = request.connection
             if connection is None:
                 _release(hold)
@@ -329,7 +337,7 @@ class ClientReader:
                 volume.client_read(request)
             else:
                 read = _Read(request, cast(Buffer, io.result), holes, hold)
-                self._check(read, self._checks.cover_of(request), answered)
+                self._check(read, cover, answered)
         for connection in answered:
             connection.send_replies()
 

@@ -42,6 +42,11 @@ class ReadChecks:
         self._host = host
         self._run_turn = run_turn
 
+    def defers(self, request: Request) -> bool:
+        """Return whether a read must wait for writes. The core then gets the request again."""
+        span = request.offset, request.length
+        return self._verification.defers_read(request, span, partial(self._resubmit, request))
+
     def cover_of(self, request: Request) -> Cover | None:
         """Describe the blocks of a read that are to be compared. None if there are none."""
         return self._verification.cover_of_read(request.offset, request.length)
@@ -77,11 +82,11 @@ class ReadChecks:
             self.count(request, expected.valid)
         return answer
 
-    def _again(self, request: Request) -> None:
-        def read() -> None:
-            if request.connection is not None:
-                self._volume.client_read(request)
+    def _resubmit(self, request: Request) -> None:
+        if request.connection is not None:
+            self._volume.client_read(request)
 
+    def _again(self, request: Request) -> None:
         # The check has read the disk. If only the page cache is wrong, so must the next attempt.
         before_bytes = request.offset % FOLIO_BYTES_MAX
         after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
@@ -89,5 +94,5 @@ class ReadChecks:
             self._backing.forget_cached,
             request.offset - before_bytes,
             before_bytes + request.length + after_bytes,
-            done=lambda _result, _error: self._run_turn(read),
+            done=lambda _result, _error: self._run_turn(partial(self._resubmit, request)),
         )
