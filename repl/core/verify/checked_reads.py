@@ -111,6 +111,12 @@ class CheckedReads:
         """Whether `poll` has work."""
         return bool(self._behind)
 
+    @property
+    def is_beside_writes(self) -> bool:
+        """Whether a read needs `defers`. This test costs much less."""
+        writes = self._writes
+        return bool(writes.in_flight or writes.locks.in_lane or self._covered_then)
+
     def defers(self, read: Op, span: Span, again: Callable[[], None]) -> bool:
         """Return whether a read must wait for writes. A later `poll` then calls `again`.
 
