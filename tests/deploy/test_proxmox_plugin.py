@@ -202,9 +202,15 @@ def monday_of(snapshot_id, name="monday"):
     return 200, {"snapshots": [{"name": name, "id": snapshot_id, "made_at_s": 100}]}
 
 
-def configure_monday(storage, time_s):
-    config = f"[monday]\nscsi0: repl:base-100-disk-0\nsnaptime: {time_s}\n"
+def configure_monday(storage, time_s, more=""):
+    config = f"[monday]\nscsi0: repl:base-100-disk-0\nsnaptime: {time_s}\n{more}"
     storage.proxmox.guests[100] = {"node": "alpha", "type": "qemu", "config": config}
+
+
+def delete_monday(storage):
+    configure_monday(storage, 100, "snapstate: delete\n")
+    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "monday")
+    configure_monday(storage, 100)
 
 
 @pytest.fixture
@@ -223,7 +229,7 @@ def test_another_snapshot_with_the_same_name_and_time_is_not_activated(storage, 
 
 
 def test_nor_if_the_node_has_still_listed_it_after_the_next_was_taken(storage, monday_daemon):
-    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "monday")
+    delete_monday(storage)
     earlier = monday_of("5")
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", earlier, earlier, monday_of("6"))
     storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
@@ -261,7 +267,7 @@ def test_a_record_outlasts_the_deletion_of_another_snapshot(storage, monday_daem
 
 
 def test_the_deletion_of_the_last_snapshot_leaves_no_record(storage, monday_daemon, tmp_path):
-    storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "monday")
+    delete_monday(storage)
     assert not list((tmp_path / "proxmox-records").iterdir())
 
 

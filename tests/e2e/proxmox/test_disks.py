@@ -461,7 +461,8 @@ def test_an_unrecorded_snapshot_is_deleted_only_if_proxmoxs_has_the_disk(site, a
     # A restore over a guest deletes each snapshot's name from all the disks that it keeps.
     guest = site.new_guest()
     disk = alpha.alloc(guest)
-    config = f"scsi1: repl:{disk}\n\n[monday]\n{drive.format(disk=disk)}\n"
+    config = f"parent: monday\nscsi1: repl:{disk}\n\n[monday]\n{drive.format(disk=disk)}\n"
+    config += "snapstate: delete\n"
     site.place(guest, "alpha", config=config)
     site.nodes["alpha"].ctl_ok("snapshot", "create", disk, "monday")
     alpha.on_disk("volume_snapshot_delete", disk, "monday")

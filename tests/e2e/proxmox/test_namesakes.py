@@ -200,3 +200,58 @@ def test_a_deleted_disks_path_does_not_lead_to_another_guests_disk(alpha, guest,
     alpha.free(reassigned)
     alpha.activate(alpha.alloc(guest))
     assert not path.exists()
+
+
+def monday_section(disk, state="", time_s=1700000000):
+    """Return a guest's section `monday`. Without a state, Proxmox has completed that snapshot."""
+    parent, last = ("", f"snapstate: {state}\n") if state else ("parent: monday\n", "")
+    return f"{parent}\n[monday]\nscsi0: repl:{disk}\nsnaptime: {time_s}\n{last}"
+
+
+@pytest.fixture
+def unreached(site, alpha, guest):
+    """A disk with an operator's snapshot `monday`. Proxmox's task for that name was killed."""
+    disk = alpha.alloc(guest)
+    ctl(site.nodes["alpha"], "snapshot", "create", disk, "monday")
+    site.place(guest, "alpha", config=monday_section(disk, "prepare"))
+    return disk
+
+
+def test_the_removal_of_a_snapshot_that_was_never_taken_deletes_no_other(
+    site, alpha, guest, unreached
+):
+    site.place(guest, "alpha", config=monday_section(unreached, "delete"))
+    alpha.on_disk("volume_snapshot_delete", unreached, "monday")
+    assert site.snapshots(unreached) == ["monday"]
+
+
+def test_nor_does_its_clone_get_another(site, alpha, unreached):
+    assert refusal(alpha.clone, unreached, site.new_guest(), "monday").code == "NO_SUCH_SNAPSHOT"
+
+
+@pytest.fixture
+def shared(site, alpha, guest):
+    """A disk with a guest's snapshot `monday`. Another guest has begun one with that name."""
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", config=monday_section(disk))
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    other = site.new_guest()
+    site.place(other, "alpha", config=monday_section(disk, "prepare", 1800000000))
+    return disk, other
+
+
+@pytest.mark.parametrize("is_restore", [False, True])
+def test_a_guest_deletes_no_snapshot_of_another_that_shares_the_disk(
+    site, alpha, shared, is_restore
+):
+    disk, other = shared
+    config = "" if is_restore else monday_section(disk, "delete", 1800000000)
+    site.place(other, "alpha", config=config)
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    assert site.snapshots(disk) == ["monday"]
+
+
+def test_nor_does_it_take_one_in_place_of_a_lost_one_of_the_other(site, alpha, shared):
+    disk, _ = shared
+    ctl(site.nodes["alpha"], "snapshot", "delete", disk, "monday")
+    assert refusal(alpha.on_disk, "volume_snapshot", disk, "monday").code == "SNAPSHOT_EXISTS"

@@ -32,7 +32,8 @@ use PVE::Storage::Custom::Repl::Files qw(
     replace_link targets_of_tasks task_link with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by is_configured is_hibernating is_migrating is_snapshot_with_ram may_be_used_on
+    disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
+    is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot may_be_used_on
     snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
@@ -1157,6 +1158,7 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
+    refuse_shared_name($disk, $name);
     my @earlier_ids = ids_named($daemon, $volume, $name);
     my $left_id = left_by_backup($disk, $name, @earlier_ids);
     remove_snapshot($daemon, $volume, $name, $left_id) if $left_id;
@@ -1171,6 +1173,13 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
     record_new_snapshot($daemon, $disk, $name, @earlier_ids);
     return;
+}
+
+# If the other guest's snapshot has been lost, the new one would pass for it.
+sub refuse_shared_name ($disk, $name) {
+    return if !is_shared_snapshot($disk, $name);
+    my $what = "Another guest has a snapshot $name of $disk->{volname}.";
+    return fail('SNAPSHOT_EXISTS', $what, '', 'choose another name');
 }
 
 # Return the ids that this node lists under the name. Its replica may not know of a deletion yet.
@@ -1229,8 +1238,15 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $id = meant_id($disk, $name);
     my @ids = ids_named($daemon, $volume, $name);
 
-    # A restore over a guest also asks this for the disks that a snapshot does not have.
-    my $is_unknown = !$id && !snapshot_sections($disk, $name);
+    # Proxmox has marked or removed the section of the guest for which it asks.
+    if (is_kept_snapshot($disk, $name)) {
+        warn "repl: $volume\@$name stays, because another guest has a snapshot with that name.\n";
+        return;
+    }
+
+    # Proxmox also asks this for a disk that a killed task has not reached, and at a restore over a
+    # guest, for those that a snapshot does not have.
+    my $is_unknown = !$id && !is_parent_snapshot($disk, $name);
     my $is_replaced = $id && @ids && !any { $_ eq $id } @ids;
 
     # An error would leave the guest locked. The record stays, in case this listing lags.
@@ -1290,6 +1306,11 @@ sub require_snapshot ($daemon, $disk, $name) {
     my @listed = snapshots($daemon, $volume);
     my $id = meant_id($disk, $name);
     my $next = "replctl snapshot list $volume";
+    if ((!$id || is_shared_snapshot($disk, $name)) && is_unfinished_snapshot($disk, $name)) {
+        my $what = "Proxmox has an unfinished snapshot $name of $disk->{volname}.";
+        my $why = 'its task may not have reached this disk';
+        fail('NO_SUCH_SNAPSHOT', $what, $why, 'delete that snapshot in Proxmox');
+    }
     if (my $renamed = first { $_->{id} eq $id && $_->{name} ne $name } @listed) {
         my $what = "Proxmox's snapshot $name is called $volume\@$renamed->{name} now.";
         fail('NO_SUCH_SNAPSHOT', $what, 'a replica had another one with its name', $next);

@@ -11,9 +11,10 @@ use List::Util qw(any first);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by is_configured is_hibernating is_migrating is_snapshot_with_ram lock_of
-    may_be_used_on qemu_pid_of snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of
-    users_of why_not_taken
+    disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
+    is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot lock_of may_be_used_on
+    qemu_pid_of snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of
+    why_not_taken
 );
 
 my %UNIT_BYTES = ('' => 1, K => 1 << 10, M => 1 << 20, G => 1 << 30, T => 1 << 40);
@@ -45,7 +46,7 @@ sub disks_used_by ($vmid, @disks) {
 
 # Return whether a guest or one of its snapshots has this path as a drive.
 sub is_configured ($path) {
-    return any { (config_of($_) // '') =~ /^\w+:.*[ ,=]\Q$path\E(?:,|\s*$)/m } guests();
+    return any { /^\w+:.*[ ,=]\Q$path\E(?:,|\s*$)/m } configs();
 }
 
 # Return the name of a drive that QEMU never flushes and may be copying to this new disk, or ''.
@@ -125,10 +126,38 @@ sub snapshot_time ($disk, $snapname) {
     return $time_s // 0;
 }
 
+sub is_unfinished_snapshot ($disk, $snapname) {
+    return any { /^snapstate:/m } snapshot_sections($disk, $snapname);
+}
+
+# Only a snapshot that was finished can be a parent. A deletion overwrites `snapstate` first.
+sub is_parent_snapshot ($disk, $snapname) {
+    my @configs = grep { sections_named($_, $disk, $snapname) } configs();
+    return any { /^parent: *\Q$snapname\E\s*$/m } @configs;
+}
+
+# Return whether a guest has the snapshot, and is not deleting it. The section of a container's
+# backup is no evidence, because it also has the disks that the backup leaves out.
+sub is_kept_snapshot ($disk, $snapname) {
+    return $snapname ne 'vzdump' && any { !/^snapstate:/m } snapshot_sections($disk, $snapname);
+}
+
+# Return whether several guests mean a snapshot of the disk by this name, with the same exception.
+sub is_shared_snapshot ($disk, $snapname) {
+    return $snapname ne 'vzdump' && snapshot_sections($disk, $snapname) > 1;
+}
+
 # Proxmox writes a snapshot's section before it has the disks' snapshots taken.
 sub snapshot_sections ($disk, $snapname) {
-    my @sections = map { sections(config_of($_) // '') } guests();
-    return grep { /\A\[\Q$snapname\E\]/ && has_drive($_, $disk) } @sections;
+    return map { sections_named($_, $disk, $snapname) } configs();
+}
+
+sub sections_named ($config, $disk, $snapname) {
+    return grep { /\A\[\Q$snapname\E\]/ && has_drive($_, $disk) } sections($config);
+}
+
+sub configs () {
+    return map { config_of($_) // '' } guests();
 }
 
 sub is_hibernating ($disk) {
