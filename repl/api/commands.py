@@ -439,12 +439,13 @@ SnapshotName = Annotated[str, "the snapshot's name"]
 class SnapshotCreate(
     Command,
     verb="snapshot-create",
-    result="name volumes frozen doubt reason",
+    result="name id volumes frozen doubt reason",
     runs_in=SUPERVISOR,
     timeout_s=360,
 ):
     """Take a snapshot on both nodes. If the peer is primary, it does the work.
 
+    `id` is empty for several volumes. If a node of release 0.5 takes part, it may be missing.
     `frozen` is true if each volume has a filesystem that is known to have been frozen at the cut.
     `doubt` is the part of `reason` that tells why a freeze may have failed.
     """
@@ -533,7 +534,7 @@ class SnapshotHold(Command, verb="snapshot-hold", route="", result="reason", tim
     dry_run: bool = False
 
 
-class SnapshotRelease(Command, verb="snapshot-release", route="", result="reason", timeout_s=55):
+class SnapshotRelease(Command, verb="snapshot-release", route="", result="id reason", timeout_s=55):
     """Cut the snapshot for which requests are held, or cancel it."""
 
     name: str

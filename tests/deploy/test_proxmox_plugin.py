@@ -237,6 +237,27 @@ def test_nor_if_the_node_has_still_listed_it_after_the_next_was_taken(storage, m
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 
 
+@pytest.mark.slow
+def test_nor_if_the_node_has_listed_it_only_after_the_next_was_taken(storage, monday_daemon):
+    delete_monday(storage)
+    monday_daemon.on("POST", "/v1/volumes/a/snapshot-create", (200, {"id": "6"}))
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("5"), monday_of("6"))
+    storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("5"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+@pytest.mark.slow
+def test_nor_if_a_listing_has_failed_and_the_primary_tells_no_id(storage, monday_daemon):
+    delete_monday(storage)
+    earlier = monday_of("5")
+    listings = (error_answer("WORKER_SILENT"), earlier, earlier, monday_of("6"))
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", *listings)
+    storage.on_disk("volume_snapshot", "base-100-disk-0", "monday")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", earlier)
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
 def test_nor_after_its_volume_was_renamed(storage, monday_daemon):
     renamed = {"name": "b", "id": "1", "owner": "proxmox/repl/base-100-disk-0", "size_bytes": 300}
     monday_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [renamed]}))

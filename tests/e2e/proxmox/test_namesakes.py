@@ -106,6 +106,14 @@ def test_a_backup_deletes_no_snapshot_that_has_got_the_name_meanwhile(
     assert snapshot_ids(site, disk) == operators
 
 
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_each_node_tells_the_id_of_a_new_snapshot(site, alpha, guest, replicas):
+    disk = replace(alpha, options=alpha.options | {"repl-replicas": replicas}).alloc(guest)
+    wait_healthy(site.nodes["alpha"], disk)
+    told = [ctl(node, "snapshot", "create", disk, node.name)["id"] for node in site.nodes.all]
+    assert told == snapshot_ids(site, disk)
+
+
 def snapshot_ids(site, disk):
     return [each["id"] for each in ctl(site.nodes["alpha"], "snapshot", "list", disk)["snapshots"]]
 

@@ -152,6 +152,7 @@ class NodeSnapshots:
         result = await self._subject_of(there[0]).services.run_on_peer(passed_on)
         return {
             "name": command.name,
+            "id": str(result["id"] or ""),
             "volumes": _names(subjects),
             "frozen": result["frozen"],  # release 0.3 does not tell
             "doubt": str(result["doubt"] or ""),
@@ -161,7 +162,7 @@ class NodeSnapshots:
     async def _on_peer_create(self, volume: str, command: SnapshotCreate) -> Message:
         kind = _kind(command.for_backup)
         result = await self._take(self._subjects(volume, command), command.name, kind)
-        return shortened({key: result[key] for key in ("frozen", "doubt", "reason")})
+        return shortened({key: result[key] for key in ("id", "frozen", "doubt", "reason")})
 
     async def create_on(
         self, parts: dict[str, list[str]], command: SnapshotCreate, discard: joint.Discard
@@ -170,6 +171,7 @@ class NodeSnapshots:
         results = await joint.coordinate(parts, command, self._run_on, discard)
         return {
             "name": command.name,
+            "id": "",
             "frozen": all(each["frozen"] for each in results),
             "doubt": "; ".join(each["doubt"] for each in results if each["doubt"]),
             "reason": "; ".join(each["reason"] for each in results if each["reason"]),
@@ -218,6 +220,7 @@ class NodeSnapshots:
                 failure.retry_at_s = 0.0
         return {
             "name": name,
+            "id": taken.id,
             "volumes": _names(subjects),
             "frozen": taken.is_frozen,
             "doubt": "; ".join(taken.doubts),

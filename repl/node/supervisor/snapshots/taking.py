@@ -66,6 +66,8 @@ class Subject:
 class Taken:
     """A snapshot that exists."""
 
+    #: Empty for several volumes, because each has its own.
+    id: str
     #: Each volume has a filesystem, and all are known to have been frozen at the cut.
     is_frozen: bool
     #: Why a volume may lack unsynced writes. These are among the remarks too.
@@ -108,8 +110,11 @@ async def take(
         if why := "; ".join(outcome.doubts):
             doubts.append(f"{each.settings.name}@{name} may be as after a crash: {why}")
             each.services.site.emit("SNAPSHOT_NOT_FROZEN", doubts[-1], name=name)
-    reasons = [each["reason"] for each in results if isinstance(each, dict) and each["reason"]]
-    return Taken(all(each.is_proven for each in outcomes), doubts, reasons + doubts + remarks)
+    cuts = [each for each in results if isinstance(each, dict)]
+    reasons = [each["reason"] for each in cuts if each["reason"]]
+    snapshot_id = cuts[0].get("id", "") if len(cuts) == 1 else ""
+    is_frozen = all(each.is_proven for each in outcomes)
+    return Taken(snapshot_id, is_frozen, doubts, reasons + doubts + remarks)
 
 
 def _waits_for_client(subject: Subject) -> bool:

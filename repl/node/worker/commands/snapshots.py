@@ -184,7 +184,9 @@ async def hold(call: Call, command: SnapshotHold) -> JsonObject:
 @handles(SnapshotRelease)
 async def release(call: Call, command: SnapshotRelease) -> JsonObject:
     verdict = await call.ask(actions.ReleaseSnapshot(command.name, command.cancels))
-    return require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
+    result = require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
+    taken = None if command.cancels else call.volume.snapshots.find(command.name)
+    return result | {"id": "" if taken is None else f"{taken.id:016x}"}
 
 
 def _require_meant(

@@ -1163,15 +1163,17 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $left_id = left_by_backup($disk, $name, @earlier_ids);
     remove_snapshot($daemon, $volume, $name, $left_id) if $left_id;
     my $has_device = $daemon->has_device($volume);
-    my $doubt = $daemon->post("volumes/$volume/snapshot-create", name => $name)->{doubt};
+    my $taken = $daemon->post("volumes/$volume/snapshot-create", name => $name);
+    my $id = $taken->{id} // '';
 
     # The RAM may be on any storage, and the disk may have been lost at any time until now.
     my $check = sub {
         require_not_lost($daemon, $disk) if is_snapshot_with_ram($disk, $snapname);
-        require_synced($daemon, $disk, $has_device && $doubt);
+        require_synced($daemon, $disk, $has_device && $taken->{doubt});
     };
-    eval { $check->(); 1 } or undo_and_die($@, sub { delete_snapshot($daemon, $volume, $name) });
-    record_new_snapshot($daemon, $disk, $name, @earlier_ids);
+    my $undo = sub { delete_snapshot($daemon, $volume, $name, $id) };
+    eval { $check->(); 1 } or undo_and_die($@, $undo);
+    record_new_snapshot($daemon, $disk, $name, $id, @earlier_ids);
     return;
 }
 
@@ -1184,7 +1186,7 @@ sub refuse_shared_name ($disk, $name) {
 
 # Return the ids that this node lists under the name. Its replica may not know of a deletion yet.
 sub ids_named ($daemon, $volume, $name) {
-    my $listed = unless_code(\@UNSETTLED, sub { [snapshots($daemon, $volume)] }) // [];
+    my $listed = patiently($SETTLE_WAIT_S, \@UNSETTLED, sub { [snapshots($daemon, $volume)] });
     return map { $_->{id} } grep { $_->{name} eq $name } $listed->@*;
 }
 
@@ -1198,20 +1200,22 @@ sub left_by_backup ($disk, $name, @ids) {
     return @sections <= 1 && (any { $_ eq $recorded_id } @ids) ? $recorded_id : '';
 }
 
-# The snapshot is complete, so only the check of `require_snapshot` is lost without its record.
-sub record_new_snapshot ($daemon, $disk, $name, @earlier_ids) {
+# Release 0.5 tells no id, so then it is the one that this node has not listed before. The snapshot
+# is complete, so a missing record is no error.
+sub record_new_snapshot ($daemon, $disk, $name, $id, @earlier_ids) {
     my $volume = volume_of($disk);
     my %is_earlier = map { $_ => 1 } @earlier_ids;
     my $find = sub {
-        my @new = grep { !$is_earlier{ $_->{id} } } snapshots($daemon, $volume);
-        return newest_named($volume, $name, @new);
+        my @listed = snapshots($daemon, $volume);
+        my @new = grep { $id ? $_->{id} eq $id : !$is_earlier{ $_->{id} } } @listed;
+        return newest_named($volume, $name, @new)->{id};
     };
 
-    # A replica that is catching up hears of it a moment later.
+    # A replica that is catching up hears of it a moment later, and a backup reads it at once.
     my $await = sub { patiently($NEW_SNAPSHOT_WAIT_S, ['NO_SUCH_SNAPSHOT'], $find) };
-    my $snapshot = unless_code([@UNSETTLED, 'NO_SUCH_SNAPSHOT'], $await);
-    return record_snapshot($disk->{volid}, $name) if !$snapshot;
-    return record_snapshot($disk->{volid}, $name, $snapshot->{id}, snapshot_time($disk, $name));
+    my $new_id = unless_code([@UNSETTLED, 'NO_SUCH_SNAPSHOT'], $await) // $id;
+    return record_snapshot($disk->{volid}, $name) if !$new_id;
+    return record_snapshot($disk->{volid}, $name, $new_id, snapshot_time($disk, $name));
 }
 
 # With cache=unsafe, only the daemon's sync brings the guest's flushed writes into the snapshot.
