@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from repl.backup.history import choosing, deletions, proof, renames
+from repl.backup.history import choosing, deletions, descent, proof, renames
 from repl.backup.history.inventory import Inventory
 from repl.backup.restoring import standby
 from repl.backup.store.rename_marks import RENAMES
@@ -261,6 +261,33 @@ def test_a_standby_asks_about_an_undeleted_volume_only_if_its_source_is_gone(sto
     backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
     assert backup.id == held.id
     assert (question and question.code) == ("STANDBY_OTHER_LINE" if is_deleted else None)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_standby_asks_about_a_restored_volume_only_if_its_source_is_gone(store, is_deleted):
+    held = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", is_deleted=is_deleted))
+    descent.note_restored(store, "v2", held.id)
+    back_up(store, "shop", "v2", "b")
+    _backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
+    assert (question and question.code) == ("STANDBY_OTHER_LINE" if is_deleted else None)
+
+
+def test_a_standby_asks_about_an_undeleted_volume_whose_clock_is_behind(store):
+    held = back_up(store, "db", "v1", made_at_s=LATER_S).manifest
+    record(store, fate("v1", "db", is_deleted=True), fate("v2", "shop", origin_id="v1"))
+    back_up(store, "shop", "v2", "b", made_at_s=LATER_S - 3600)
+    _backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
+    assert question.code == "STANDBY_OTHER_LINE"
+
+
+def test_a_standby_is_led_to_its_undeleted_source_and_not_to_a_namesake(store):
+    held = back_up(store, "db", "v1").manifest
+    record(store, fate("v1", "db", is_deleted=True), fate("v2", "shop", origin_id="v1"))
+    back_up(store, "shop", "v2", "b")
+    back_up(store, "db", "v3", "c")
+    _backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
+    assert "shop far --line v2" in question.to_json()["next"]
 
 
 def test_an_activation_supersedes_the_last_backup_of_a_renamed_source(store):

@@ -102,6 +102,18 @@ def next_backup(
         newest = next(store.manifests_of([held_id]), None)  # a listing may have left it out
     if newest is not None and newest.members:
         return _later_single(store, source, standby), refusal_of_set(store, newest, volume)
+    # This comes before the rival, which may be only a new volume with the deleted one's name.
+    heir = newest and _heir_of_deleted_source(store, newest)
+    if heir and not (rival and heir.volume == source):
+        return newest, Refused(
+            f"{volume} does not follow the newest backup of {source}.",
+            f"{source} was deleted, and a volume that was undeleted or restored from it has the "
+            f"backup {heir.id} under the name {heir.volume}. That data may lack what {volume} "
+            "holds",
+            f"if that is the data to keep:  replctl backup follow {words} {heir.volume} {volume} "
+            f"--line {heir.line}",
+            code="STANDBY_OTHER_LINE",
+        )
     follow = f"replctl backup follow {words} {source} {volume}"
     if rival is not None:
         return newest, Refused(
@@ -126,15 +138,6 @@ def next_backup(
             f"if it was renamed:  replctl backup follow {words} {later.volume} {volume}",
             code="STANDBY_OTHER_LINE",
         )
-    if (heir := _of_undeleted_source(store, newest)) is not None:
-        return newest, Refused(
-            f"{volume} does not follow the newest backup of {source}.",
-            f"{source} was deleted, and a volume that was undeleted from it has the later backup "
-            f"{heir.id} under the name {heir.volume}. That data may lack what {volume} holds",
-            f"if that is the data to keep:  replctl backup follow {words} {heir.volume} {volume} "
-            f"--line {heir.line}",
-            code="STANDBY_OTHER_LINE",
-        )
     return newest, None
 
 
@@ -146,8 +149,8 @@ def _later_under_other_name(store: Store, backup: Manifest) -> Manifest | None:
     return next(store.manifests_of(ids), None)
 
 
-def _of_undeleted_source(store: Store, backup: Manifest) -> Manifest | None:
-    """Return a later backup of a volume that has taken the place of a deleted source."""
+def _heir_of_deleted_source(store: Store, backup: Manifest) -> Manifest | None:
+    """Return the newest backup of a volume that has gone on from a deleted source's last one."""
     # This spares each update the reading of all marks.
     if not store.backend.has(f"{deletions.DELETIONS}/{store.tag(backup.volume_id)}"):
         return None
@@ -156,8 +159,9 @@ def _of_undeleted_source(store: Store, backup: Manifest) -> Manifest | None:
         return None
     heirs = marks.heirs(backup.volume_id) - {store.tag(backup.volume_id)}
     heads = lines.indexed_heads(store, store.index())
-    later = (each for each in heads if each.id > backup.id)
-    return next((each for each in later if store.tag(each.volume_id) in heirs), None)
+    # `restore --all` gives an undeleted volume a new id, which no mark knows.
+    found = [it for it in heads if store.tag(it.volume_id) in heirs or backup.id in it.succeeds]
+    return max(found, key=lambda each: (each.volume == backup.volume, each.id), default=None)
 
 
 def mark_activation(
