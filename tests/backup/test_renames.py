@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 
 from repl.backup.history import choosing, deletions, descent, proof, renames
+from repl.backup.history.descent import Origin
 from repl.backup.history.inventory import Inventory
 from repl.backup.restoring import standby
 from repl.backup.store.rename_marks import RENAMES
@@ -467,5 +468,5 @@ def test_a_backup_continues_its_own_or_its_origins_data_but_no_namesakes(store):
     record(store, fate("v1", "db", is_deleted=True), fate("v2", "db", origin_id="v1"))
     undeleted, namesake = (back_up(store, "db", each).manifest for each in ("v2", "v3"))
     inventory = Inventory(reopened(store))
-    found = [inventory.may_continue(each, held.id) for each in (own, undeleted, namesake)]
+    found = [inventory.continues(each, Origin.of(held)) for each in (own, undeleted, namesake)]
     assert found == [True, True, False]

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields
 from typing import Final
 
-from repl.backup.store.manifest import ID_PATTERN
+from repl.backup.store.manifest import ID_PATTERN, Manifest
 from repl.backup.store.store import Store
 from repl.messages.errors import ReplError
 from repl.messages.fates import Fate
@@ -22,13 +23,27 @@ RESTORES: Final = "restores"
 _HELD: Final = "held"
 #: The backup that any restore has last written whole.
 _RESTORED: Final = "restored"
+_ORIGIN: Final = "origin"
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Whose data a restored backup has. It outlasts a prune. The field names are stored."""
+
+    id: str
+    volume_id: str
+    root_line: str
+
+    @classmethod
+    def of(cls, backup: Manifest) -> Origin:
+        return cls(backup.id, backup.volume_id, backup.root_line)
 
 
 def _key(store: Store, line: str) -> str:
     return f"{RESTORES}/{store.tag(line)}"
 
 
-def _set(store: Store, line: str, field: str, value: str) -> None:
+def _set(store: Store, line: str, field: str, value: object) -> None:
     if not line:  # the record would count for every volume without an id
         return
     with contextlib.suppress(ReplError):  # a restore needs only the right to read
@@ -48,6 +63,22 @@ def note_restored(store: Store, line: str, backup_id: str) -> None:
 def note_held(store: Store, line: str, held: str) -> None:
     """Record that `restore --all` has given the fork its data, if the store takes that."""
     _set(store, line, _HELD, held)
+
+
+def note_origin(store: Store, line: str, backup: Manifest) -> None:
+    """Record whose backup was last restored onto the fork, if the store takes that."""
+    _set(store, line, _ORIGIN, asdict(Origin.of(backup)))
+
+
+def origin_of(store: Store, backup_id: str, lines: Sequence[str]) -> Origin | None:
+    """Return whose backup was restored onto one of these forks; None if the store cannot tell."""
+    if (backup := next(store.manifests_of([backup_id]), None)) is not None:
+        return Origin.of(backup)
+    for line in lines:
+        found = store.note(_key(store, line)).get(_ORIGIN)
+        if isinstance(found, dict) and found.get("id") == backup_id:
+            return Origin(*(str(found.get(each.name, "")) for each in fields(Origin)))
+    return None
 
 
 def held(store: Store, line: str) -> str | None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from repl.backup.history import choosing, deletions, descent, lines
 from repl.backup.history.census import Census, take_census
 from repl.backup.history.choosing import Forks, Unreadable
+from repl.backup.history.descent import Origin
 from repl.backup.store.manifest import Manifest
 from repl.backup.store.store import Damaged, Store
 from repl.messages.fates import Fate
@@ -57,22 +58,20 @@ class Inventory:
         names = [name for name, heads in running if backup.line in (each.line for each in heads)]
         return backup.volume if backup.volume in names or not names else names[0]
 
-    def is_of(self, backup: Manifest, volume_ids: Sequence[str]) -> bool:
-        """Return whether a backup is of the volume that has had these ids.
+    def is_own(self, backup: Manifest | Origin, volume_ids: Sequence[str]) -> bool:
+        """Return whether the volume with these ids has made a backup, also before an undelete."""
+        return bool(self._marks.heirs(backup.volume_id) & set(map(self._store.tag, volume_ids)))
 
-        That includes one from before an undelete, and the one that was restored onto the volume.
-        """
-        if self._marks.heirs(backup.volume_id) & set(map(self._store.tag, volume_ids)):
+    def is_of(self, backup: Manifest | Origin, volume_ids: Sequence[str]) -> bool:
+        """Return whether a backup is that volume's own, or the one that was restored onto it."""
+        if self.is_own(backup, volume_ids):
             return True
         # A volume's first fork has the volume's id.
         return any(backup.id in descent.restored_ids(self._store, each) for each in volume_ids)
 
-    def may_continue(self, backup: Manifest, earlier_id: str) -> bool:
-        """Return whether a backup may be of the same data as an earlier one, at another time."""
-        earlier = next(self._store.manifests_of([earlier_id]), None)
-        if earlier is None:  # it is pruned, or of another store
-            return backup.id > earlier_id
-        if backup.root_line == earlier.root_line or earlier_id in backup.succeeds:
+    def continues(self, backup: Manifest, earlier: Origin) -> bool:
+        """Return whether a backup is of the same data as an earlier one, at another time."""
+        if backup.root_line == earlier.root_line or earlier.id in backup.succeeds:
             return True
         return self.is_of(earlier, [backup.volume_id, backup.line])
 

@@ -94,10 +94,10 @@ def apply_onto(
     own = (done.undo, *map(snapshot_name, (manifest.id, SALVAGED_STEM + manifest.id)))
     # Nobody was asked before a restore that is only for a blank volume.
     tidy(target, after, own, only_own=options.get("only_blank", False))
-    if after is None and not lost_ranges(store, manifest):
-        line = line_of(target.client, target.volume)["id"]
-        if line != manifest.line:
+    if after is None and (line := line_of(target.client, target.volume)["id"]) != manifest.line:
+        if not lost_ranges(store, manifest):
             descent.note_restored(store, line, manifest.id)
+        descent.note_origin(store, line, manifest)
     return done
 
 

@@ -104,6 +104,13 @@ def is_found_blank(client: Client, name: str) -> bool:
     return onto_volume.is_blank(Target.of(client, name))
 
 
+def _restored_in(listing: dict[str, Any]) -> list[str]:
+    """Return the backups that a volume's bookmarks name, in the order of their last restores."""
+    marks = {snapshot_id: mark for mark, snapshot_id in listing["bookmarks"].items()}
+    found = (marks.get(it, "").removeprefix(RESTORED_STEM) for it in listing.get("restored", ()))
+    return [each for each in found if ID_PATTERN.fullmatch(each.removeprefix(SALVAGED_STEM))]
+
+
 class ClusterRestore:
     """One run on this node. `announce` takes each backup before it is written."""
 
@@ -278,7 +285,8 @@ class ClusterRestore:
     def _take_up(self, volume: VolumeRestore, line: str) -> str | None:
         """Go on with a volume to which an earlier run has given its data. Return that backup."""
         recorded = descent.held(self._store, line)
-        if (held := recorded or self._held(volume.name)) is None:
+        held = self._last_since(volume.name, recorded) if recorded else self._held(volume.name)
+        if held is None:
             return None
         held_id = held.removeprefix(SALVAGED_STEM)
         if volume.backup is not None and volume.backup.id != held_id:
@@ -293,21 +301,31 @@ class ClusterRestore:
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
         return held
 
+    def _last_since(self, name: str, recorded: str) -> str:
+        """Return the recorded backup, or the last one that has replaced it.
+
+        A store does not hear of every restore: it may be read-only, or not be the restore's store.
+        """
+        self._require_no_standby(name)
+        restored = _restored_in(self._client.run(SnapshotList(), name))
+        return restored[-1] if recorded in restored else recorded
+
     def _compare_with_store(self, volume: VolumeRestore, line: str, held_id: str) -> None:
         """Name the backups that a restored volume lacks, as after a rehearsal.
 
-        Raises Refused if it has a namesake's data: a name can pass on, or be in several stores.
+        Raises Refused if it may have a namesake's data: names pass on, and recur in other stores.
         """
         name = volume.name
         own_ids = [line, self._client.run(SnapshotList(), name)["volume_id"]]
         lacked = [
             each
             for each in volume.candidates
-            if each.id != held_id and not self.inventory.is_of(each, own_ids)
+            if each.id != held_id and not self.inventory.is_own(each, own_ids)
         ]
-        lacks_all = bool(lacked) and len(lacked) == len(volume.candidates)
-        if lacks_all and not any(self.inventory.may_continue(it, held_id) for it in lacked):
-            raise has_data(self._store, name)
+        if lacked and len(lacked) == len(volume.candidates):
+            origin = descent.origin_of(self._store, held_id, own_ids)
+            if origin is None or not any(self.inventory.continues(it, origin) for it in lacked):
+                raise has_data(self._store, name)
         for each in lacked:
             which = "the later backup" if each.id > held_id else "the backup"
             words = f"{self._store.backend.words} {each.id} --volume {name}"
@@ -381,10 +399,13 @@ class ClusterRestore:
                 return True
         return False
 
-    def _held(self, name: str) -> str | None:
-        """Return the backup that a volume's snapshots name, or None if it is still to restore."""
+    def _require_no_standby(self, name: str) -> None:
         if self._client.volume(name).get("standby"):
             raise has_data(self._store, name)
+
+    def _held(self, name: str) -> str | None:
+        """Return the backup that a volume's snapshots name, or None if it is still to restore."""
+        self._require_no_standby(name)
         listing = self._client.run(SnapshotList(), name)
         while (rollback := listing["summary"]["rollback"]) and not rollback["problem"]:
             time.sleep(onto_volume.BUSY_PAUSE_S)  # an interrupted restore is being undone
@@ -394,14 +415,7 @@ class ClusterRestore:
             has_undo = self._client.volume(name)["role"] != "primary" or bool(
                 self._blank_undos(Target.of(self._client, name))
             )
-        restored: list[str] = [
-            held
-            for mark, snapshot_id in listing["bookmarks"].items()
-            if snapshot_id in listing.get("restored", ())
-            if ID_PATTERN.fullmatch(
-                (held := mark.removeprefix(RESTORED_STEM)).removeprefix(SALVAGED_STEM)
-            )
-        ]
+        restored = _restored_in(listing)
         return restored[-1] if restored and not has_undo else None
 
     def _require_not_undone(self, name: str, held: str) -> None:

@@ -1,9 +1,12 @@
 """What `restore --all` does and says if the cluster has the volume already."""
 
 import json
+import shutil
+from pathlib import Path
 
 import pytest
 
+from repl.cli.salvage import SALVAGED_EXIT_STATUS
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
@@ -112,3 +115,61 @@ def test_a_run_names_the_settings_of_the_backup_that_has_replaced_the_rehearsed_
     ctl(far, "backup", "restore", "far", back_up(home), "--volume=db", "--confirm=db")
     (volume,) = ctl(far, *RESTORE_ALL)["volumes"]
     assert any(each.startswith("snapshots") for each in volume["off"])
+
+
+def test_a_pruned_backup_does_not_pass_for_one_of_a_later_namesake(sites):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    back_up(home)
+    ctl(home, "backup", "prune", "far", "--keep-last=1")
+    ctl(home, "delete", "db", "--confirm=db")
+    create(home)
+    back_up(home)
+    assert errors_of(far, "far") == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_rehearsed_volume_that_has_followed_another_one_is_not_restored(sites):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    create(home, "other")
+    ctl(home, "backup", "create", "other", "far")
+    ctl(far, "backup", "follow", "far", "other", "db", "--confirm=db")
+    as_standby = errors_of(far, "far", "--dry-run")
+    ctl(far, "backup", "activate", "db")
+    assert as_standby["db"] == errors_of(far, "far")["db"] == "VOLUME_EXISTS"
+
+
+def test_a_rehearsed_volume_with_a_backup_from_another_store_is_not_restored(sites, tmp_path):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    other = str(tmp_path / "other")
+    ctl(home, "backup", "init", other, "--no-key")
+    create(home, "other")
+    ctl(home, "backup", "create", "other", other)
+    ctl(far, "backup", "restore", other, "other@latest", "--volume=db", "--confirm=db")
+    assert errors_of(far, "far") == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_salvage_onto_a_rehearsed_volume_does_not_pass_for_the_whole_backup(sites, tmp_path):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    earlier = set((tmp_path / "store" / "chunks").rglob("*"))
+    later_id = back_up(home)
+    added = set((tmp_path / "store" / "chunks").rglob("*")) - earlier
+    max(filter(Path.is_file, added), key=lambda each: each.stat().st_size).unlink()
+    far.ctl("backup", "restore", "far", later_id, "--volume=db", "--confirm=db", "--salvage")
+    assert far.ctl(*RESTORE_ALL).returncode == SALVAGED_EXIT_STATUS
+
+
+def test_a_backup_that_is_restored_again_counts_as_the_last(sites, tmp_path):
+    home, far = sites
+    first_id = back_up(home)
+    ctl(far, *RESTORE_ALL)
+    for backup_id in (back_up(home), first_id):
+        ctl(far, "backup", "restore", "far", backup_id, "--volume=db", "--confirm=db")
+    shutil.rmtree(tmp_path / "store" / "restores")  # a read-only store has no such record
+    assert ctl(far, *RESTORE_ALL)["volumes"][0]["id"] == first_id
