@@ -73,22 +73,26 @@ def test_an_upgrade_of_the_other_nodes_hides_no_activation(nodes):
     assert code_of(gamma, *undelete) == "PEER_TOO_OLD"
 
 
-def test_the_restore_of_a_lost_standby_does_not_hide_what_it_was(nodes):
+@pytest.mark.parametrize("is_undeleted", [False, True])
+def test_the_restore_of_a_lost_standby_does_not_hide_what_it_was(nodes, is_undeleted):
     alpha, beta, gamma = nodes
     undelete = retire_on_beta(alpha, "standby")
     beta.stop()
     wait_down(gamma, "beta")
     gamma.ctl("node", "remove", "beta", "--timeout=1")  # the rebuild of db need not end
+    if is_undeleted:
+        delete_and_undelete(alpha, "standby")
     with while_down(nodes, "alpha", "gamma") as lost:
         for node in lost:
             for path in node.backings.glob("standby*.img"):
                 path.unlink()
     wait_listed(gamma, "standby", lambda volume: volume.get("recovery"))
     restore = ("backup", "restore", "far", "db@latest", "--volume=standby", "--if-lost")
-    wait_for(lambda: ctl(gamma, *restore))
+    # Release 0.5 leaves no trace of a restore in the entry.
+    wait_for(lambda: ctl(alpha if is_undeleted else gamma, *restore))
     wait_healthy(gamma, "standby")
     beta.start()
     ctl(gamma, "node", "resume", "beta")
     wait_all_up(nodes.all)
-    wait_for(lambda: kept_by(gamma, "standby"))
+    wait_for(lambda: "beta" in (each["node"] for each in kept_by(gamma, "standby")))
     assert code_of(gamma, *undelete) == "PEER_TOO_OLD"

@@ -559,9 +559,10 @@ def predates_restore(view: ClusterView, copy: KeptCopy) -> bool:
 def may_have_followed(view: ClusterView, answers: Iterable[Answer | None]) -> bool:
     """Return False only if a volume's nodes tell that it has never been a standby.
 
-    An activation begins a root that is no volume's id, and an undelete passes that root on.
+    An activation begins a root that is no volume's id, and an undelete passes that root on. So an
+    undeleted volume's id is a root only after a restore, which has forgotten the volume's past.
     """
-    volumes = view.catalogue.volumes.values()
+    volumes = (each for each in view.catalogue.volumes.values() if not each.origin)
     first_lines = {each for it in volumes for each in (it.volume_id, *it.former_volume_ids)}
     telling = [each for each in answers if each and (each.is_standby or each.root_line)]
     return not telling or any(it.is_standby or it.root_line not in first_lines for it in telling)
