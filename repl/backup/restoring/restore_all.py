@@ -307,8 +307,12 @@ class ClusterRestore:
         A store does not hear of every restore: it may be read-only, or not be the restore's store.
         """
         self._require_no_standby(name)
-        restored = _restored_in(self._client.run(SnapshotList(), name))
-        return restored[-1] if recorded in restored else recorded
+        listing = self._client.run(SnapshotList(), name)
+        restored = _restored_in(listing)
+        # A replica that lacks the recorded one's bookmark may have missed that restore.
+        if restored and (recorded in restored or listing.get("unwritten_since")):
+            return restored[-1]
+        return recorded
 
     def _compare_with_store(self, volume: VolumeRestore, line: str, held_id: str) -> None:
         """Name the backups that a restored volume lacks, as after a rehearsal.

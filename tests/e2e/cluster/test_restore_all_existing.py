@@ -173,3 +173,22 @@ def test_a_backup_that_is_restored_again_counts_as_the_last(sites, tmp_path):
         ctl(far, "backup", "restore", "far", backup_id, "--volume=db", "--confirm=db")
     shutil.rmtree(tmp_path / "store" / "restores")  # a read-only store has no such record
     assert ctl(far, *RESTORE_ALL)["volumes"][0]["id"] == first_id
+
+
+def test_a_restore_onto_a_replica_without_the_rehearsals_bookmark_counts(tmp_path):
+    other = str(tmp_path / "other")
+    with cluster(tmp_path / "store") as nodes:
+        alpha = nodes["alpha"]
+        ctl(alpha, "backup", "init", other, "--no-key")
+        for store in (other, "far"):
+            create(alpha)
+            ctl(alpha, "backup", "create", "db", store)
+            ctl(alpha, "delete", "db", "--confirm=db")
+        ctl(alpha, *RESTORE_ALL, "db")
+        for name in steps.holders(alpha, "db"):
+            ctl(alpha, "snapshot", "delete", "db", name, "--confirm=db")
+        (free,) = {"beta", "gamma"} - set(wait_healthy(alpha, "db")["nodes"])
+        ctl(alpha, "move", "db", "--from=alpha", f"--to={free}")
+        ctl(alpha, "switch", "db", f"--to={free}")
+        ctl(nodes[free], "backup", "restore", other, "latest", "--volume=db", "--confirm=db")
+        assert errors_of(nodes[free], "far", "db") == {"db": "VOLUME_EXISTS"}
