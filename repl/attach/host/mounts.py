@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 _OCTAL = re.compile(rb"\\([0-7]{3})")
@@ -21,6 +21,9 @@ class Mount:
     #: The options of this mount, and those of the filesystem in all its mounts.
     options: tuple[str, ...] = field(default=(), compare=False)
     filesystem_options: tuple[str, ...] = field(default=(), compare=False)
+    #: The table's names for this mount, and for the one that it is mounted in.
+    id: str = field(default="", compare=False)
+    parent_id: str = field(default="", compare=False)
 
 
 def parse_mounts(table: bytes) -> list[Mount]:
@@ -32,7 +35,8 @@ def parse_mounts(table: bytes) -> list[Mount]:
         if separator and len(fields) >= 6 and len(more) >= 2:
             point, kind, source, device = map(_text, (fields[4], more[0], more[1], fields[2]))
             own, shared = (tuple(_text(each).split(",")) for each in (fields[5], more[-1]))
-            mounts.append(Mount(point, kind, source, device, own, shared))
+            own_id, parent_id = map(_text, fields[:2])
+            mounts.append(Mount(point, kind, source, device, own, shared, own_id, parent_id))
     return mounts
 
 
@@ -40,6 +44,20 @@ def at(mounts: Iterable[Mount], point: str) -> Mount | None:
     """Return the topmost mount on exactly this directory, if there is one."""
     found = [mount for mount in mounts if mount.point == point]
     return found[-1] if found else None
+
+
+def cover_of(table: Sequence[Mount], mount: Mount) -> Mount | None:
+    """Return a mount that hides this one, on its directory or on one above, if there is one."""
+    by_id = {each.id: each for each in table if each.id}
+    path, inner_id, outer = mount.point, "", by_id.pop(mount.id, None)
+    while outer is not None:
+        for other in table:
+            is_beside = other.parent_id == outer.id and other.id not in (outer.id, inner_id)
+            # A mount on the root hides nothing, because a path starts below it.
+            if is_beside and other.point != "/" and f"{path}/".startswith(f"{other.point}/"):
+                return other
+        path, inner_id, outer = outer.point, outer.id, by_id.pop(outer.parent_id, None)
+    return None
 
 
 def with_submounts(table: Iterable[Mount], chosen: list[Mount]) -> list[Mount]:

@@ -9,9 +9,11 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Mapping
 
-from repl.attach.host import mounts, shell
+from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
+from repl.attach.registry import is_snapshot
 from repl.messages.errors import Refused
 
 
@@ -45,6 +47,22 @@ def mount_point(host: Host, given: str, *, allow_nonempty: bool) -> str:
         what = f"Nothing can be mounted on {given!r}: it cannot be accessed."
         raise _inaccessible(what, given, error) from error
     return real
+
+
+def require_no_volume_below(host: Host, real: str, devices: Mapping[str, str]) -> None:
+    """Refuse a mount that would take over the writes for another volume (MOUNT_DIRECTORY).
+
+    devices: that of each attached volume, by its name.
+    """
+    below = [each for each in host.mounts() if each.point.startswith(f"{real}/")]
+    for volume, device in devices.items() if below else ():
+        if not is_snapshot(volume) and (hidden := stack.mounts_of(below, device)):
+            raise Refused(
+                f"Nothing can be mounted on {real!r}.",
+                f"a mount on {real} would hide {volume}, which is mounted on {hidden[0].point}",
+                f"give {volume} a directory outside {real}, and use a symbolic link",
+                code="MOUNT_DIRECTORY",
+            )
 
 
 def _inaccessible(what: str, given: str, error: OSError) -> Refused:

@@ -26,7 +26,7 @@ from repl.attach.host.usage import Usage, listed, usage_of
 from repl.attach.host.zeroes import Extents
 from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
-from repl.attach.mount.directories import mount_point, real_path
+from repl.attach.mount.directories import mount_point, real_path, require_no_volume_below
 from repl.attach.mount.request import Attempt, MountRequest
 from repl.messages import units
 from repl.messages.errors import Refused, ReplError, UsageError
@@ -301,6 +301,10 @@ class Mounting:
 
     def _mount(self, attempt: Attempt, kind: str, undo: Undo) -> None:
         request, device, directory = attempt.request, attempt.device, attempt.request.directory
+        if request.allow_nonempty:
+            # So late, because after a failover the other volume is mounted at the same time.
+            devices = {each.volume: each.device for each in self._attachments.all()}
+            require_no_volume_below(self._host, directory, devices)
         undo.append(lambda: self._undo_mount(device, directory))
         options = ["-o", request.options] if request.options else []
         if kind == "xfs" and request.if_needed:

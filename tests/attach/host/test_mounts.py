@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from repl.attach.host.mounts import at, parse_mounts
+from repl.attach.host.mounts import at, cover_of, parse_mounts
 from repl.attach.host.stack import mounts_of
 
 TABLE = (
@@ -49,3 +49,24 @@ def test_device_is_found_by_name_and_by_number() -> None:
 def test_own_table_can_be_parsed() -> None:
     mounts = parse_mounts(Path("/proc/self/mountinfo").read_bytes())
     assert at(mounts, "/proc") is not None
+
+
+def _cover(*places: tuple[int, str]) -> str | None:
+    """Mount the places, each in the mount with that number. Return what hides number 2."""
+    rows = [(1, "/"), *places]
+    lines = [f"{n} {on} 0:{n} / {path} rw - tmpfs x rw" for n, (on, path) in enumerate(rows, 1)]
+    table = parse_mounts("\n".join(lines).encode())
+    found = cover_of(table, table[1])
+    return found and found.point
+
+
+def test_mount_is_hidden_by_one_on_its_directory_or_above() -> None:
+    assert _cover((1, "/srv/db"), (2, "/srv/db")) == "/srv/db"
+    assert _cover((1, "/srv/db"), (1, "/srv")) == "/srv"
+    assert _cover((3, "/srv/a/db"), (1, "/srv/a"), (1, "/srv")) == "/srv"
+
+
+def test_mount_is_not_hidden_by_one_in_it_beside_it_or_under_it() -> None:
+    assert _cover((1, "/srv/db"), (2, "/srv/db/wal"), (1, "/srv/d"), (1, "/")) is None
+    assert _cover((3, "/srv/db"), (1, "/srv/db")) is None
+    assert _cover((3, "/srv/a/db"), (1, "/srv"), (1, "/srv/a")) is None

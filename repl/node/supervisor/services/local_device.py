@@ -17,7 +17,7 @@ from repl.api.jobs import (
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
-from repl.attach.host import shell, stack, thawing
+from repl.attach.host import mounts, shell, stack, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.messages.errors import Refused, ReplError
@@ -29,6 +29,8 @@ from repl.node.supervisor.services.site import Site
 
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)
+#: This syncs the filesystem on a device, although no path leads to it.
+_SYNC_COVERED: Final = ("blockdev", "--flushbufs")
 THAW_TIMEOUT_S: Final = 5.0
 
 
@@ -117,26 +119,36 @@ async def try_sync(site: Site) -> str:
 
 async def write_out(run: Path, device: str) -> str:
     """Sync the filesystems, then the devices' own caches. Return the first failure, or ""."""
-    points, devices = await file_work.run(_paths_to_sync, device)
+    points, covered, devices = await file_work.run(_paths_to_sync, device)
     failure = ""
-    for options, paths in ((["--file-system"], points), ([], devices)):
+    for command, paths in (
+        ([*_SYNC, "--file-system", "--"], points),
+        (_SYNC_COVERED, covered),
+        ([*_SYNC, "--"], devices),
+    ):
         if paths:
-            ran = await programs.run_on_host([*_SYNC, *options, "--", *paths], {}, run)
+            ran = await programs.run_on_host([*command, *paths], {}, run)
             failure = failure or (ran.last_line if ran.status else "")
     return failure
 
 
-def _paths_to_sync(device: str) -> tuple[list[str], list[str]]:
-    """Return the mount points and the devices that depend on a device, the top ones first."""
+def _paths_to_sync(device: str) -> tuple[list[str], list[str], list[str]]:
+    """Return what depends on a device, the top ones first.
+
+    That is the mount points, the devices whose mounts another one hides, and all devices.
+    """
     host = Host()
     table = host.mounts()
     layers = stack.layers(device, table)
     mounted = stack.mounts_of(table, device)
-    points, known = [mount.point for mount in mounted], {mount.device for mount in mounted}
+    hidden = [mount for mount in mounted if mounts.cover_of(table, mount)]
+    points = [mount.point for mount in mounted if not mounts.cover_of(table, mount)]
+    known = {mount.device for mount in mounted}
     # A container may have a filesystem that is not mounted here.
     elsewhere = host.mounts_elsewhere(layers)
     points += [root + mount.point for root, mount in elsewhere if mount.device not in known]
-    return points[::-1], [layer.path for layer in reversed(layers)]
+    covered = [layer.path for layer in reversed(layers) if any(map(layer.carries, hidden))]
+    return points[::-1], covered, [layer.path for layer in reversed(layers)]
 
 
 def _shown(attachment: AttachmentStatus) -> str:

@@ -28,7 +28,7 @@ def test_device_that_was_not_synced_gives_a_warning_and_an_event(
     device, point, events = str(tmp_path / "device"), str(tmp_path / "mnt"), []
     attachment = {"device": device, "mount_points": [point]}
     monkeypatch.setattr(local_device, "attachment_of", lambda *_: attachment)
-    monkeypatch.setattr(local_device, "_paths_to_sync", lambda _: ([point], [device]))
+    monkeypatch.setattr(local_device, "_paths_to_sync", lambda _: ([point], [], [device]))
     monkeypatch.setattr(local_device, "_SYNC", ("sh", "-c", script, "sync"))
     monkeypatch.setattr(local_device, "SYNC_TIMEOUT_S", timeout_s)
     site = SimpleNamespace(

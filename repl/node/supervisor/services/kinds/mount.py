@@ -26,7 +26,9 @@ from repl.attach.host.host import Host, tool_missing
 from repl.attach.host.immutable import protect_hidden, protect_if_bare, unprotect, unprotect_hidden
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
+from repl.attach.mount.directories import require_no_volume_below
 from repl.attach.mount.mount import check_options
+from repl.attach.registry import folders
 from repl.config.services import ServiceSettings
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
@@ -67,6 +69,16 @@ def _mounts_of(site: Site) -> list[Mount]:
     if record is None or not record.device or not record.guardian.alive:
         return []
     return list(filter(stack.bottom(record.device).carries, Host().mounts()))
+
+
+def _cover_of(site: Site, point: str) -> Mount | None:
+    """Return another filesystem that gets what is written to the volume's mount at this path."""
+    own, table = [each for each in _mounts_of(site) if each.point == point], Host().mounts()
+    covers = [mounts.cover_of(table, each) for each in own]
+    # A filesystem such as eCryptfs is mounted on the directory in which it keeps its files.
+    if any(each is None or Path(each.source).is_relative_to(point) for each in covers):
+        return None
+    return next((each for each in covers if each not in _mounts_of(site)), None)
 
 
 class MountService(AttachedService):
@@ -111,6 +123,12 @@ class MountService(AttachedService):
             if Path(os.path.realpath(needed)).is_relative_to(real):
                 why = f"a mount on {directory} would hide {needed}"
                 return self._unavailable(why, "choose another directory in `start`")
+        records = filter(None, (each.load() for each in folders(self._site.run)))
+        devices = {each.volume: each.device for each in records if each.device}
+        try:
+            require_no_volume_below(Host(), real, devices)
+        except ReplError as error:
+            return self._unavailable(error.why, error.advice)
         return None
 
     async def _find_lack(self, prelude: Prelude) -> Lack | None:
@@ -250,7 +268,8 @@ class MountService(AttachedService):
         return None
 
     async def _take_down(self) -> None:
-        is_left = self._is_left() or self._has_left_directory()
+        is_covered = _cover_of(self._site, await self._real_point()) is not None
+        is_left = self._is_left() or self._has_left_directory() or is_covered
         self._point = ""
         # A filesystem that is lost or broken is of no use to its holders either.
         self.must_force |= not self._is_cut_off and (is_left or bool(await self._why_broken()))
@@ -272,19 +291,21 @@ class MountService(AttachedService):
         """Return whether the mount that was started is gone. A bind mount of it may remain."""
         return bool(self._point) and mounts.at(_mounts_of(self._site), self._point) is None
 
-    async def _is_only_elsewhere(self) -> bool:
-        """Like `_has_left_directory`, but also for a mount that a crashed daemon has started."""
+    async def _real_point(self) -> str:
+        """Return `_point`, also for a mount that a crashed daemon has started; "" if unknown."""
         if self._point:
-            return self._has_left_directory()
+            return self._point
         with contextlib.suppress(OSError):  # the timeout too
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                point = await in_thread(partial(os.path.realpath, self._directory), "find a path")
-            return mounts.at(_mounts_of(self._site), point) is None
-        return False
+                return await in_thread(partial(os.path.realpath, self._directory), "find a path")
+        return ""
 
     async def why_lost(self) -> str:
-        if not is_mounted(self._site) or await self._is_only_elsewhere():
+        point = await self._real_point() if is_mounted(self._site) else ""
+        if not is_mounted(self._site) or (point and not mounts.at(_mounts_of(self._site), point)):
             return f"{self._directory} is no longer mounted"
+        if cover := _cover_of(self._site, point):
+            return f"{self._directory} is hidden by a mount of {cover.source} on {cover.point}"
         return await self._why_broken()
 
     async def hides_user(self) -> bool:
