@@ -25,6 +25,10 @@ _IMMUTABLE: Final = 0x10
 _OPEN_TREE: Final = 428
 _OPEN_TREE_CLONE: Final = 1
 _AT_FDCWD: Final = -100
+#: See mount_setattr(2), which exists since Linux 5.12. The fields are to set, to clear, and unused.
+_MOUNT_SETATTR: Final = 442
+_AT_EMPTY_PATH: Final = 0x1000
+_CLEAR_READ_ONLY: Final = struct.pack("4Q", 0, 1, 0, 0)
 #: The extended attribute of a directory that `protect_covered` has made immutable.
 _MARK: Final = "trusted.repl.protected"
 #: The same for `protect_hidden`. No unmount clears what has this one.
@@ -203,6 +207,19 @@ def _opened_covered(point: str) -> Iterator[int]:
         raise OSError(error, os.strerror(error))
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, clone)
+        _make_writable(clone)
         descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=clone)
         stack.callback(os.close, descriptor)
         yield descriptor
+
+
+def _make_writable(clone: int) -> None:
+    """Lift `ProtectSystem=` from a private clone of a mount, if possible. The mount keeps it."""
+    _libc.syscall(
+        ctypes.c_long(_MOUNT_SETATTR),
+        ctypes.c_long(clone),
+        b"",
+        ctypes.c_long(_AT_EMPTY_PATH),
+        _CLEAR_READ_ONLY,
+        ctypes.c_long(len(_CLEAR_READ_ONLY)),
+    )

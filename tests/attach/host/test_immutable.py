@@ -61,6 +61,14 @@ def test_files_under_a_mount_refuse_writes_until_that_is_undone(point, rows):
     assert all(os.access(each, os.W_OK) for each in (point, rows.parent, rows))
 
 
+def test_read_only_view_of_the_daemons_unit_does_not_prevent_it(point, rows):
+    with own_mounts():
+        subprocess.run(["mount", "-o", "bind,ro", point.parent, point.parent], check=True)
+        protect_hidden(str(point))
+        assert not os.access(point.parent, os.W_OK)
+    assert not os.access(rows, os.W_OK)
+
+
 def test_links_lead_the_attribute_to_no_other_file(point, tmp_path):
     (outside := tmp_path / "outside").touch()
     (point / "hard").hardlink_to(outside)
