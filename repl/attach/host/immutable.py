@@ -41,13 +41,14 @@ _KUBELET_PATH: Final = re.compile(r"/(kubernetes\.io[/~]|volume-subpaths/)")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def protect_if_bare(directory: str) -> bool:
+def protect_if_bare(directory: str, *, as_hidden: bool = False) -> bool:
     """Set the immutable attribute on an empty directory with nothing mounted on it.
 
     Returns whether it was set already. Does nothing if the filesystem or the process's capabilities
     do not allow it.
+    as_hidden: let `unprotect_hidden` undo it too.
     """
-    return _change(directory, is_immutable=True)
+    return _change(directory, is_immutable=True, as_hidden=as_hidden)
 
 
 def unprotect(directory: str) -> None:
@@ -159,7 +160,7 @@ def _opened_in(top: int, path: str) -> Iterator[int]:
         yield descriptor
 
 
-def _change(directory: str, *, is_immutable: bool) -> bool:
+def _change(directory: str, *, is_immutable: bool, as_hidden: bool = False) -> bool:
     flags = 0
     with contextlib.suppress(OSError), opened_folder(directory) as descriptor:
         # Ask the descriptor, because the volume may be mounted on the path at any moment.
@@ -170,6 +171,9 @@ def _change(directory: str, *, is_immutable: bool) -> bool:
             _clear(descriptor)  # the caller takes it over, so an unmount must no longer clear it
         flags = _flags_of(descriptor)
         if is_immutable and not flags & _IMMUTABLE:
+            if as_hidden:
+                with contextlib.suppress(OSError):
+                    os.setxattr(descriptor, _HIDDEN_MARK, b"")
             _set_flags(descriptor, flags | _IMMUTABLE)
         elif not is_immutable and flags & _IMMUTABLE:
             _clear(descriptor)

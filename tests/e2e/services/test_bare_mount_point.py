@@ -1,7 +1,9 @@
 """A mount that is lost under its services, whose mount point has files."""
 
 import asyncio
+import os
 import shlex
+import shutil
 import subprocess
 
 import pytest
@@ -12,7 +14,7 @@ from repl.config.services import parse_service
 from repl.node.supervisor.services.kinds.mount import MountService
 from repl.node.supervisor.services.site import Site
 from tests.e2e.services.test_ended_service import format_and_start
-from tests.support.attached import attaching_pair, mount_point
+from tests.support.attached import attaching_pair, force_detach, mount_point
 from tests.support.daemon import wait_for
 from tests.support.services import configure, wait_services
 
@@ -116,6 +118,21 @@ def test_directory_that_a_force_detach_has_protected_stays_so_under_the_services
             (point / "stray").touch()
     finally:
         (alpha.folder / "slow").unlink()
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_directory_is_writable_after_a_power_cut(alpha, is_empty):
+    if is_empty:
+        alpha.ctl_ok("services", "stop", "r0")
+        (mount_point(alpha) / "rows").unlink()
+        alpha.ctl_ok("services", "start", "r0")
+    alpha.kill()
+    force_detach(alpha)
+    shutil.rmtree(alpha.folder / "services")  # it is in /run
+    alpha.start()
+    point = mount_point(alpha)
+    wait_for(lambda: all(os.access(each, os.W_OK) for each in (point, *point.iterdir())))
+    assert not point.is_mount()
 
 
 @pytest.fixture

@@ -497,6 +497,8 @@ class Runner:
     # Starting and stopping.
 
     async def _work(self) -> None:
+        if not self._started:  # else a crashed daemon has left programs, which may still write
+            await asyncio.gather(*(each.clean_up() for each in self._attached))
         while True:
             if not (self._is_stop_due or self._is_start_due):
                 await self._changed.wait()

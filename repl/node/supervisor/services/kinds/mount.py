@@ -241,8 +241,11 @@ class MountService(AttachedService):
         if self._was_immutable is not None:  # it was outlived, or a start has found no filesystem
             await self._unprotect()
 
+    async def clean_up(self) -> None:
+        await self._change_attribute(lambda path: unprotect_hidden(os.path.realpath(path)))
+
     async def _protect(self) -> None:
-        was_immutable = await self._change_attribute(protect_if_bare)
+        was_immutable = await self._change_attribute(partial(protect_if_bare, as_hidden=True))
         if self._was_immutable is None:
             self._was_immutable = bool(was_immutable)
 
@@ -253,7 +256,7 @@ class MountService(AttachedService):
 
     async def _unprotect(self) -> None:
         was_immutable, self._was_immutable = self._was_immutable, None
-        await self._change_attribute(lambda path: unprotect_hidden(os.path.realpath(path)))
+        await self.clean_up()
         if not was_immutable:
             await self._change_attribute(unprotect)
 

@@ -97,6 +97,9 @@ class Service(ABC):
     async def close(self) -> None:  # noqa: B027
         """Undo what the stopped service has left for later ones. None of them runs any more."""
 
+    async def clean_up(self) -> None:  # noqa: B027
+        """Like `close`, for what a run before the last boot has left."""
+
     @property
     def has_lapsed(self) -> bool:
         """Whether it has ended by itself for now, and returns without a start."""
