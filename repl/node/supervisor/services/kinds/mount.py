@@ -300,7 +300,7 @@ class MountService(AttachedService):
             return self._point
         with contextlib.suppress(OSError):  # the timeout too
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                return await in_thread(partial(os.path.realpath, self._directory), "find a path")
+                return await in_thread(lambda: os.path.realpath(self._directory), "find a path")
         return ""
 
     async def why_lost(self) -> str:
