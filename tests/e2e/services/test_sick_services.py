@@ -30,6 +30,8 @@ from tests.support.services import (
 from tests.support.sickness import SICKNESSES
 
 pytestmark = pytest.mark.slow
+#: The script's `monitor` succeeds before the first mount too, so it seems to run already.
+STRAY_STOP = "stop a"
 
 #: EXT4_IOC_SHUTDOWN, which is XFS_IOC_GOINGDOWN too, and its flag to flush the log first.
 SHUT_DOWN, FLUSH_LOG = 0x8004587D, 1
@@ -141,7 +143,7 @@ def test_dead_service_is_restarted_and_then_handed_over_past_a_holder_of_the_mou
             alpha.scripted.make("fail-monitor-a")
             wait_services(beta, "running", peer_state="failed")
             assert not mount_point(alpha).is_mount()
-        assert changes(alpha) == ["start a", "stop a"] * 3
+        assert changes(alpha) == [STRAY_STOP, *["start a", "stop a"] * 3]
         assert (mount_point(beta) / "held").read_bytes() == b"not synced"
         for node in pair.nodes:
             listed = [(b["node"], b["code"]) for b in node.volume()["failover"]["blockers"]]
@@ -294,7 +296,7 @@ def test_primary_whose_disk_hangs_lets_go_when_its_peer_takes_over(plain):
         if not plain:
             assert wait_services(alpha, "stopped")["error"] is None
             wait_services(beta, "running")
-            assert (changes(alpha), read(beta)) == (["start a", "stop a"], "kept")
+            assert (changes(alpha), read(beta)) == ([STRAY_STOP, "start a", "stop a"], "kept")
 
 
 def test_primary_without_peer_and_etcd_lets_go_and_starts_again_when_they_return():
