@@ -99,7 +99,8 @@ class LaneAccess:
 
     def permit(self, conditions: Conditions) -> Permit:
         """Return what the lane may do now. The outbox must be empty. Nothing changes."""
-        busy = [*conditions.on_disk, *self._writes.locks.busy_ranges()]
+        before_reads = self._parts.verification.checked_reads.writes_before_reads()
+        busy = [*conditions.on_disk, *self._writes.locks.busy_ranges(before_reads)]
         if len(busy) > BUSY_RANGES_MAX:
             return self.permit_nothing(conditions, Decline.LIMIT)
         if self._volume.is_primary:

@@ -72,9 +72,16 @@ class RangeLocks:
         blocked = [entry for entry in self.blocked if isinstance(entry, Write)]
         return blocked + self.overtaken
 
-    def busy_ranges(self) -> list[Range]:
-        """Return the ranges that a new write in the lane would have to wait for."""
-        locked = [(start, end, False) for start, end in self.ranges.all()]
+    def busy_ranges(self, before_reads: list[Write]) -> list[Range]:
+        """Return the ranges that a new write in the lane would have to wait for.
+
+        Those of `before_reads` are strict, so that reads wait for them too.
+        """
+        strict = {(write.offset, write.offset + write.length) for write in before_reads}
+        locked = [(start, end, True) for start, end in strict]
+        locked += [
+            (start, end, False) for start, end in self.ranges.all() if (start, end) not in strict
+        ]
         return locked + [(each.offset, each.offset + each.length, False) for each in self.blocked]
 
     def lock(self, entry: Write | Reservation) -> bool:

@@ -135,6 +135,13 @@ class CheckedReads:
         self._behind.append((writes, again))
         return True
 
+    def writes_before_reads(self) -> list[Write]:
+        """Return the writes in Python for which an overlapping read in the lane must wait."""
+        writes = self._writes
+        if not (writes.in_flight and self._may_defer):
+            return []
+        return [write for write in writes.in_flight.values() if writes.is_unapplied(write)]
+
     def poll(self) -> None:
         """Begin the reads anew whose writes have reached the backing."""
         behind, self._behind = self._behind, []

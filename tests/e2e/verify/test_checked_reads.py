@@ -26,6 +26,7 @@ from tests.e2e.verify.test_damage import (
     read,
     start_covered,
     switch,
+    uncovered_bytes,
     wait_cold,
     wait_covered,
     write,
@@ -100,6 +101,28 @@ def test_a_read_beside_a_write_gets_the_old_block_or_the_new_one(small_pair, is_
             while client.aio_in_flight():
                 client.poll(-1)
             assert buffer.to_bytearray() in (block_at(offset), block_at(0))
+
+
+@slow
+def test_a_read_gets_no_damage_from_under_a_zeroing_that_waits_for_the_peer(small_pair):
+    alpha, beta = small_pair.nodes
+    start_covered(small_pair)
+    wait_cold(alpha, beta)
+    damage(alpha, UNSAMPLED)
+    buffer = libnbd.load().Buffer(BLOCK)
+    with connected(alpha) as writer, connected(alpha) as reader:
+        beta.freeze()
+        try:
+            writer.aio_zero(BLOCK, UNSAMPLED, flags=libnbd.load().CMD_FLAG_NO_HOLE)
+            wait_for(lambda: uncovered_bytes(alpha), what="the zeroing has removed the digest")
+            reader.aio_pread(buffer, UNSAMPLED)
+            reader.poll(300)
+        finally:
+            beta.thaw()
+        for client in (reader, writer):
+            while client.aio_in_flight():
+                client.poll(-1)
+    assert buffer.to_bytearray() in (block_at(UNSAMPLED), bytes(BLOCK))
 
 
 def punch_hole(backing, offset):

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, cast
 
 from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.differences import Differences, Span, overlapping
+from repl.core.model.outbox import WriteKind
 from repl.core.model.read_check import ReadCheck
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.model.verify_results import Results, RunState
+from repl.core.model.write import Write
 from repl.disk.replica.digests import Expected, stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.condemned import CondemnedBlocks
@@ -64,6 +66,13 @@ def _may_be_spared(source: Node) -> set[int]:
 
 def _blocks_of(spans: list[Span]) -> list[int]:
     return [at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)]
+
+
+def _write_over(node: Node, place: int) -> Write | None:
+    writes = node.core.parts.writes.in_flight.values()
+    over = (each for each in writes if each.offset <= place < each.offset + each.length)
+    # A trim may skip a part of its range.
+    return next((each for each in over if each.kind is not WriteKind.TRIM), None)
 
 
 class Checker:
@@ -621,6 +630,7 @@ class Checker:
                 flaw.is_exposed = True  # a loss of power can also tear a table
             elif not flaw.is_exposed and (not coverage.is_on or uncovered.any_in(place, 1)):
                 flaw.is_exposed = True
+                flaw.exposed_by = _write_over(node, place)
                 self._check_uncovered(node, place)
                 self._check_partial(node, place)
         self._check_still_listed(node)

@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from repl.core.model.write import Write
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, DataDisk, Loss, Operation
 
 #: The top byte of a sector's version, which is 0. In a resync's frame it names a flaw.
@@ -31,6 +32,8 @@ class Flaw:
     good_in: frozenset[int] = frozenset()
     #: All replicas showed the same block when a check read it.
     was_shared: bool = False
+    #: The write that has taken its digest, and is about to replace it.
+    exposed_by: Write | None = None
 
 
 class _Flawed(bytes):

@@ -72,11 +72,11 @@ def a_read_heals_its_block(pair: Pair) -> None:
     expect_healed(pair.primary)
 
 
-def begin_write(pair: Pair, offset: int) -> None:
+def begin_write(pair: Pair, offset: int, kind: OpKind = OpKind.WRITE) -> None:
     """Return when a write has uncovered its block, and waits for its intent."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
     client.attach_to(pair.primary)
-    client.submit(Op(pair.world.next_version(), OpKind.WRITE, offset, BLOCK_BYTES, False))
+    client.submit(Op(pair.world.next_version(), kind, offset, BLOCK_BYTES, False))
     pair.until(lambda: pair.primary.core.coverage.uncovered.any_in(offset, 1))
 
 

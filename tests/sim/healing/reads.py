@@ -35,8 +35,30 @@ class ReadWork:
         #: The answer to each read that has met a mismatch.
         self.answers: dict[Op, Answer] = {}
 
+    def defers(self, op: Op) -> bool:
+        """Return whether a read waits for writes. The core then gets it again."""
+        verification = self._node.core.verification
+        if not verification.checked_reads.is_beside_writes:
+            return False
+        is_deferred = verification.defers_read(op, (op.offset, op.length), lambda: self._again(op))
+        self._checker.reached["read behind a write"] += is_deferred
+        return is_deferred
+
+    def check_passes_no_write(self, op: Op) -> None:
+        """No read gets a flaw whose digest is gone only because a write is about to replace it."""
+        node, core = self._node, self._node.core
+        is_excused = self.mode is ReadCheck.HEAL and core.state.full
+        if is_excused or not core.verification.checked_reads.is_on:
+            return
+        for place, flaw in self._work.disk.in_range(op.offset, op.length).items():
+            write = flaw.exposed_by
+            if write is not None and core.parts.writes.in_flight.get(write.op) is write:
+                text = f"{op} on {node.name} passes a write, and gets damage at {place}"
+                raise Violation(Rule.READ_DAMAGE, text)
+
     def judge(self, op: Op, fetched: Fetched) -> Answer:
         """Compare a read that has its data. After `WAIT`, the core gets it again."""
+        self.check_passes_no_write(op)
         node, core = self._node, self._node.core
         checked_reads = core.verification.checked_reads
         cover = checked_reads.cover_of(op.offset, op.length)

@@ -48,6 +48,7 @@ def with_digests(plan: Plan) -> Plan:
     choice = random.Random(f"digests {plan.seed}")
     early = random.Random(f"checked reads {plan.seed}")
     read_check = early.choice(_READ_CHECKS)
+    overwrites = random.Random(f"overwritten damage {plan.seed}")
 
     def step(name: str, wait_s: float, node: str = "") -> Step:
         return Step(name, node or choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
@@ -75,6 +76,10 @@ def with_digests(plan: Plan) -> Plan:
             after_rot = [each.action for each in steps].index("rot") + 1
             read = Step("read-damage", NODE_NAMES[0], early.choice((0.0, 0.003, 0.2)), ())
             steps.insert(after_rot + early.choice((0, 0, 1)), read)
+        if overwrites.random() < 0.25:
+            after_rot = [each.action for each in steps].index("rot") + 1
+            overwrite = Step("overwrite-damage", NODE_NAMES[0], 0.0, _draw_seed(overwrites))
+            steps.insert(after_rot, overwrite)
         return steps
 
     if plan.geometry.size_bytes > 8 << 20:
@@ -261,6 +266,18 @@ def read_damage(scenario: Scenario, _node: Node, _values, seconds: float = 0.05)
         return []
     blocks = sorted({block_of(at) for at in (*disk_of(primary).flaws, *disk_of(primary).bad)})
     return ask(scenario, [(OpKind.READ, at, 2 * BLOCK_BYTES) for at in blocks[:16]], seconds)
+
+
+@action("overwrite-damage", _draw_seed, own_seeds=True)
+def overwrite_damage(scenario: Scenario, _node: Node, values) -> None:
+    """A client overwrites the primary's damaged blocks, and reads them at the same time."""
+    if (primary := scenario.world.primary()) is None:
+        return
+    choice = random.Random(values[0])
+    blocks = sorted({block_of(at) for at in disk_of(primary).flaws})
+    ops = [(kind, at, BLOCK_BYTES) for at in blocks[:4] for kind in (OpKind.WRITE, OpKind.READ)]
+    choice.shuffle(ops)
+    ask(scenario, ops, choice.choice((0.001, 0.05)))
 
 
 @action("crash-beside-damage", lambda choice: (choice.choice(_CRASHES),), own_seeds=True)

@@ -295,6 +295,8 @@ class DigestWork:
                 return
             if fetched.is_interrupted or (fetched is not plain and not core.serving):
                 core.client_read(op)
+            elif not fetched.lost and self.reads.defers(op):
+                return
             elif fetched.lost and self.disk.bad_in(op.offset, op.length):
                 answer(op, before)  # with an error
             elif bad := self.disk.bad_in(op.offset, op.length):

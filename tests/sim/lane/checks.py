@@ -45,6 +45,7 @@ def on_begun(node: Node, read: Read) -> None:
     work = node.digests
     if work is None or node.core.verification.state.read_check is ReadCheck.OFF:
         return
+    work.reads.check_passes_no_write(read.op)
     for block in _whole_blocks(node, read):
         if not work.disk.in_range(block, BLOCK_BYTES):
             continue

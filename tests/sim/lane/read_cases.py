@@ -14,7 +14,7 @@ from repl.core.model.read_check import ReadCheck
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
-from tests.sim.healing.read_cases import check_reads, expect, expect_healed, read
+from tests.sim.healing.read_cases import begin_write, check_reads, expect, expect_healed, read
 from tests.sim.lane.habits import Habits
 from tests.sim.ledger import OpKind
 from tests.sim.violation import Rule, Violation
@@ -46,6 +46,12 @@ def a_read_behind_a_write_stays_in_the_lane(pair: Pair) -> None:
     expect(pair.world.lane_counts["lane's read"], Rule.LIVENESS, "the lane has begun no read")
 
 
+def the_lane_waits_for_a_write_that_python_holds(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    begin_write(pair, AT, OpKind.ZERO)  # the lane carries no zeroing
+    read(pair.scenario)
+
+
 def the_lane_checks_with_a_new_digest(pair: Pair) -> None:
     with mock.patch("repl.node.worker.datapath.lane.driver.MEMORY_KEPT_S", 1000.0):
         _read_in_lane(pair)
@@ -58,6 +64,7 @@ CASES: dict[str, Callable[[Pair], None]] = {
     for each in (
         the_lane_leaves_a_mismatch_to_python,
         a_read_behind_a_write_stays_in_the_lane,
+        the_lane_waits_for_a_write_that_python_holds,
         the_lane_checks_with_a_new_digest,
     )
 }

@@ -248,7 +248,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant(
         "lane-is-not-told-of-claimed-ranges",
         "LaneAccess.permit",
-        ", *self._writes.locks.busy_ranges()",
+        ", *self._writes.locks.busy_ranges(before_reads)",
         "",
         unit_tests=_PERMISSIONS,
     ),

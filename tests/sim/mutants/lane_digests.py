@@ -21,6 +21,15 @@ MUTANTS: tuple[Mutant, ...] = (
         cases=_CASES,
     ),
     mutant(
+        "lane-read-passes-a-write-that-python-holds",
+        "LaneAccess.permit",
+        "busy_ranges(before_reads)",
+        "busy_ranges([])",
+        Rule.READ_DAMAGE,
+        case="the_lane_waits_for_a_write_that_python_holds",
+        cases=_CASES,
+    ),
+    mutant(
         "lane-skips-the-first-block",
         "rules_digests.c:find_blocks",
         "(header->offset + BLOCK_BYTES - 1)",
