@@ -76,7 +76,7 @@ def test_histories_are_forced_and_chosen() -> None:
             range(20, 50),
             HEALS
             | {"left out", "source healed", "stored alone", "read lost", "mended", "file lost"}
-            | {"written again under its intent", "crashed after that"},
+            | {"written again under its intent", "crashed after that", "read behind a write"},
             marks=slow,
         ),
     ],

@@ -194,8 +194,9 @@ class CheckedReads:
 
     @property
     def _may_defer(self) -> bool:
-        """Whether reads wait for writes. On a full disk, that could take hours."""
-        return self.is_on and not self._volume.full
+        """Whether reads wait for writes. On a full disk that can take hours, so it needs strict."""
+        is_strict = self._state.read_check is ReadCheck.STRICT
+        return self.is_on and (is_strict or not self._volume.full)
 
     @property
     def _lists_unhealed(self) -> bool:

@@ -99,6 +99,29 @@ def a_read_waits_for_the_write_that_has_uncovered_its_damage(pair: Pair) -> None
     expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the read gets unchecked damage")
 
 
+def read_beside_a_write_on_a_full_disk(pair: Pair, mode: ReadCheck) -> Op:
+    """Return a read of a damaged block, some time after it was sent."""
+    check_reads(pair.primary, mode)
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.primary.held.add("commits")
+    begin_write(pair, AT)
+    pair.primary.turn(lambda: pair.primary.core.no_space("another write finds no space"))
+    (op,) = seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 0.05)
+    return op
+
+
+@case
+def a_strict_read_waits_for_a_write_on_a_full_disk(pair: Pair) -> None:
+    op = read_beside_a_write_on_a_full_disk(pair, ReadCheck.STRICT)
+    expect(not op.acked, Rule.READ_DAMAGE, "the read gets unchecked damage")
+
+
+@case
+def any_other_read_goes_on_while_the_disk_is_full(pair: Pair) -> None:
+    op = read_beside_a_write_on_a_full_disk(pair, ReadCheck.HEAL)
+    expect(op.acked, Rule.LIVENESS, "the read waits for free space")
+
+
 @case
 def a_mismatch_is_no_sector_error(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)

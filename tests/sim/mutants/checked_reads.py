@@ -34,6 +34,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "strict-read-passes-a-write-on-a-full-disk",
+        "a_strict_read_waits_for_a_write_on_a_full_disk",
+        Edit("CheckedReads._may_defer", "is_strict or ", ""),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "every-read-waits-for-free-space",
+        "any_other_read_goes_on_while_the_disk_is_full",
+        Edit("CheckedReads._may_defer", "not self._volume.full", "True"),
+        Rule.LIVENESS,
+    ),
+    _bug(
         "mismatch-is-a-verdict",
         "a_misread_is_only_read_again",
         Edit("CheckedReads.judge", "past.attempts == ATTEMPTS_MAX", "True"),
