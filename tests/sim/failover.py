@@ -325,7 +325,10 @@ def engine(scenario: Scenario, node: Node, values: Values) -> None:
 def undo_commands(scenario: Scenario) -> None:
     """Undo what an operator did to prevent a failover. This is due every second of a calm."""
     world = scenario.world
-    for node, planned in zip(world.nodes.values(), scenario.plan.policies, strict=True):
+    policies = list(zip(world.nodes.values(), scenario.plan.policies, strict=True))
+    if world.mover is not None and not world.mover.spare.configured.arbiter_id:
+        policies.append((world.mover.spare, scenario.plan.policies[0]))
+    for node, planned in policies:
         node.configured = planned
         if node.running and node.policy != planned and not node.stopping:
             node.stop()
