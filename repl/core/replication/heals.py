@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, Protocol
 
-from repl.core.model.differences import Span
+from repl.core.model.differences import Differences, Span
 from repl.core.model.write import Write
 from repl.core.replication.freezes import Freezes, HeldRequest
 from repl.core.state.volume_state import VolumeState
@@ -47,6 +47,8 @@ class Heals:
         self._freezes = freezes
         #: `Verification` sets this before it lists any damage.
         self.healer: Healer | None = None
+        #: The listed and the condemned ranges at the last call of `has_new_damage`.
+        self._known: tuple[Differences, Differences] = ((), ())
 
     @property
     def is_running(self) -> bool:
@@ -57,6 +59,20 @@ class Heals:
         """Return whether a new write may proceed, or needs a heal first. This changes nothing."""
         assert self.healer is not None
         return self.healer.judge((write.offset, write.length))
+
+    def has_new_damage(self, waiting: list[Write]) -> bool:
+        """Return whether damage has become known that outdates the verdict on a waiting write."""
+        coverage = self._volume.coverage
+        before = self._known
+        self._known = self._volume.listed, coverage.condemned.ranges
+        # A write may proceed after a heal that has left the damage. It must not repeat that heal.
+        if self._known == before or not any(self._known):
+            return False
+        return any(
+            self.judge(write) is Verdict.HEAL_FIRST
+            or coverage.marks_damage_in(write.offset, write.length)
+            for write in waiting
+        )
 
     def start(self, write: Write, request: HeldRequest, then: Callable[[Verdict], None]) -> None:
         """Heal the blocks that a write needs, and hold it as `request` meanwhile.

@@ -42,14 +42,20 @@ class RangeLocks:
     """The locked ranges of a volume, and the writes and reservations that wait for one.
 
     `begin` continues a write that has waited for its lock. `admit` continues an overtaken one.
+    `on_released` is called before the queue continues behind a reservation, and may withdraw writes.
     """
 
     def __init__(
-        self, volume: VolumeState, begin: Callable[[Write], None], admit: Callable[[Write], None]
+        self,
+        volume: VolumeState,
+        begin: Callable[[Write], None],
+        admit: Callable[[Write], None],
+        on_released: Callable[[], None],
     ) -> None:
         self._volume = volume
         self._begin = begin
         self._admit = admit
+        self._on_released = on_released
         self.ranges = Ranges()
         #: The number of writes that are in flight in the lane. Their ranges are locked there.
         self.in_lane = 0
@@ -115,6 +121,12 @@ class RangeLocks:
             elif not entry.is_granted:
                 self._grant(entry)
 
+    def withdraw_writes(self) -> list[Write]:
+        """Remove the writes from the queue, and return them in their order."""
+        writes = [entry for entry in self.blocked if isinstance(entry, Write)]
+        self.blocked = [entry for entry in self.blocked if not isinstance(entry, Write)]
+        return writes
+
     def adopt(self, write: Write) -> None:
         """Take over the lock of a write that leaves the lane."""
         is_locked = self.ranges.claim(write.offset, write.offset + write.length)
@@ -152,6 +164,7 @@ class RangeLocks:
             self.overtaken = []
             for write in overtaken:
                 self._admit(write)
+        self._on_released()
         self.retry_blocked()
 
     def _grant(self, reservation: Reservation) -> None:

@@ -69,7 +69,7 @@ class ClientWrites:
         self._volume = volume
         self.freezes = Freezes(volume)
         self.heals = Heals(volume, self.freezes)
-        self.locks = RangeLocks(volume, self._begin, self._admit)
+        self.locks = RangeLocks(volume, self._begin, self._admit, self._judge_blocked_anew)
         self.trims = Trims(volume, self.locks, self.freezes, self.heals, self._admit)
         self.slots = IntentSlots(volume.intents)
         self.replies = Replies(volume)
@@ -288,6 +288,15 @@ class ClientWrites:
                 write.fua = write.syncs_early = True
             if self.locks.lock(write):
                 self._begin(write)
+
+    def _judge_blocked_anew(self) -> None:
+        """Resubmit the writes that wait for a lock, if a check has found damage in their way."""
+        if not self.heals.has_new_damage(self.locks.waiting_writes()):
+            return
+        # All of them go back, so that they keep their order.
+        for write in reversed(self.locks.withdraw_writes()):
+            self.freezes.hold_first(self._as_held(write))
+        self.freezes.release_held()
 
     def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
         """Continue a trim, of whose range only these parts (offset, length) hold data."""

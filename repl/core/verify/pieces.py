@@ -104,8 +104,9 @@ class Pieces:
 
         def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
-            self._writes.locks.release(check.reservation)
+            # This lists the damage, which the writes behind the reservation must not miss.
             then(outcome)
+            self._writes.locks.release(check.reservation)
 
         check = self._kind(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now

@@ -72,6 +72,35 @@ def a_read_heals_its_block(pair: Pair) -> None:
     expect_healed(pair.primary)
 
 
+def _write_a_part_during_a_check(pair: Pair) -> Op:
+    """Have the write wait behind the check that finds its block damaged. Return it once ended."""
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    urgent = pair.primary.core.verification.urgent
+    pair.primary.turn(lambda: urgent.fetch([(AT, BLOCK_BYTES)], lambda _fetched: None))
+    client.submit(write)
+    pair.until(lambda: pair.primary.core.parts.writes.locks.has_blocked_write)
+    pair.until(lambda: write.ended is not None)
+    return write
+
+
+@case
+def a_partial_write_behind_a_check_has_its_block_healed_first(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    write = _write_a_part_during_a_check(pair)
+    expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_partial_write_behind_the_check_that_finds_a_loss_is_rejected(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.checker.plant(pair.secondary, AT, 2)
+    write = _write_a_part_during_a_check(pair)
+    expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
 def begin_write(pair: Pair, offset: int, kind: OpKind = OpKind.WRITE) -> None:
     """Return when a write has uncovered its block, and waits for its intent."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))

@@ -64,6 +64,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "a-blocked-write-keeps-its-verdict",
+        "a_partial_write_behind_a_check_has_its_block_healed_first",
+        Edit("RangeLocks.release", "self._on_released()", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
         "strict-lists-no-mismatch",
         "strict_lists_a_mismatch_without_a_peer",
         Edit("CheckedReads._revise", "self._lists_unhealed", "False"),
