@@ -42,7 +42,7 @@ class RangeLocks:
     """The locked ranges of a volume, and the writes and reservations that wait for one.
 
     `begin` continues a write that has waited for its lock. `admit` continues an overtaken one.
-    `on_released` is called before the queue continues behind a reservation, and may withdraw writes.
+    `on_released` is called before the queue goes on behind a reservation. It may withdraw writes.
     """
 
     def __init__(
