@@ -240,6 +240,8 @@ def drill(scenario: Scenario) -> None:
         return
     world.set_slow(world.mover.spare, 1.0)
     world.mover.spare.health.heal()
+    # Without the log's position, a swap rightly waits for the leaving node's word.
+    world.register.failing_measurements.update(dict.fromkeys(world.every, 0))
     scenario.wait_until_served()
     primary = world.primary()
     _delete_if_advised(primary)
