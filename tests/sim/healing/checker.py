@@ -510,6 +510,18 @@ class Checker:
             mover.spare.evened_out.add(block)
             mover.spare.ambiguous.add(block)
 
+    def _even_out_made_right(self, newcomer: Node) -> None:
+        """Drop a newcomer's flaws that a rollback has made the right content. No copy does."""
+        source, theirs = self._world.mover.staying, disk_of(newcomer)
+        if source is None or not self._has_seen_rollback(source):
+            return
+        for place, flaw in list(theirs.flaws.items()):
+            is_right = flaw.shown == disk_of(source).image[place : place + SECTOR_BYTES]
+            if flaw.is_exposed and is_right:
+                theirs.overwrite_durably(place, flaw.shown)
+                self._ambiguous.add(block_of(place))
+                newcomer.evened_out.add(block_of(place))
+
     def _even_out_zeroes(self, newcomer: Node) -> None:
         """Give a blank newcomer the source's flaws that show zeroes. Its copy skips those."""
         source = self._world.mover.staying
@@ -641,6 +653,7 @@ class Checker:
             self._proven[node.name] = {at: e for at, e in flaws if overlapping(listed, at, at + 1)}
         if self._is_newcomer(node):
             self._even_out_zeroes(node)
+            self._even_out_made_right(node)
             return
         for peer in core.state.others():
             target = self._world.every[peer.name]
