@@ -1,13 +1,15 @@
 """What the Proxmox plugin decides without a daemon, and how it reports a daemon's absence."""
 
+import signal
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from repl.api.images import is_temporary
 from tests.cli.fake_daemon import FakeDaemon
-from tests.support.proxmox import PluginError, Storage
+from tests.support.proxmox import PLUGIN_FOLDER, PluginError, Storage
 
 NO_NAMES = ("r0", "vm-100-", "vm-100-disk-0\n", "vm-100-state-a/b", "vm-100-disk-0.qcow2")
 
@@ -283,6 +285,17 @@ def test_a_record_outlasts_the_deletion_of_another_snapshot(storage, monday_daem
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", LISTING, monday_of("6", "mon"))
     storage.on_disk("volume_snapshot", "base-100-disk-0", "mon")
     storage.on_disk("volume_snapshot_delete", "base-100-disk-0", "mon")
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+def test_a_record_outlasts_a_task_that_dies_as_it_writes_another(storage, monday_daemon, tmp_path):
+    module = "PVE::Storage::Custom::Repl::Files"
+    script = f"${module}::RECORDS_FOLDER = shift; record_snapshot(@ARGV)"
+    perl = ["perl", f"-I{PLUGIN_FOLDER}", f"-M{module}=record_snapshot", "-e", script]
+    record = [tmp_path / "proxmox-records", "repl:base-100-disk-0", "tuesday", "6", "200"]
+    task = subprocess.run(["prlimit", "--fsize=0", "--core=0", *perl, *record], check=False)
+    assert task.returncode == -signal.SIGXFSZ
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 

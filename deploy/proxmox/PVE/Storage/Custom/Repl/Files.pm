@@ -115,12 +115,14 @@ sub lines_of ($path) {
     return @lines;
 }
 
-# Return whether the record was written.
+# Return whether the record was written. A failed or killed task must leave the former lines.
 sub write_lines ($path, @lines) {
     mkdir $RECORDS_FOLDER;
-    open(my $file, '>', $path) or return 0;
+    my $new = "$path.new";
+    open(my $file, '>', $new) or return 0;
     print {$file} map { "$_\n" } @lines;
-    return close $file;
+    close $file or return 0;
+    return rename $new, $path;
 }
 
 # Return 16 digits. With `rand`, the tasks that one daemon forks could all draw the same.
