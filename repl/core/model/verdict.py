@@ -15,6 +15,8 @@ class Verdict:
     ok: bool
     cause: Reason
     code: str = ""
+    #: The id of the snapshot that a granted command has taken, or 0.
+    snapshot_id: int = 0
 
     @property
     def reason(self) -> str:

@@ -8,7 +8,7 @@ A node that misses the cut fetches the snapshot later.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from repl.core.growth.state import GrowthState
@@ -302,6 +302,7 @@ class Cuts:
         if self._snapshot is not None and order.name:
             if verdict.ok:
                 self._volume.emit("SNAPSHOT_TAKEN", name=order.name, kind=order.kind)
+                verdict = replace(verdict, snapshot_id=self._snapshot.id)
             else:
                 self._exchange.delete(self._snapshot.id)
         order.then(verdict)

@@ -90,8 +90,10 @@ class Checker:
                 what = f"{node.name} cuts {proof.name}, and {member.name} would undo that restore"
                 raise Violation(Rule.ROLLBACK, what)
 
-    def on_taken(self, name: str) -> None:
+    def on_taken(self, name: str, told_id: int) -> None:
         snapshot = self._named[name]
+        if told_id != snapshot.id:
+            raise Violation(Rule.SNAPSHOT, f"{name} is taken, and its caller gets another id")
         if snapshot.id in self._stale:
             raise Violation(Rule.SNAPSHOT, f"{name} is taken, and lacks an acknowledged write")
         if name not in self._doomed:

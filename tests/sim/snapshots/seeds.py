@@ -126,7 +126,7 @@ def take(node: Node, name: str) -> list[Verdict]:
     def answered(verdict: Verdict) -> None:
         verdicts.append(verdict)
         if verdict.ok:
-            node.world.snapshots.on_taken(name)
+            node.world.snapshots.on_taken(name, verdict.snapshot_id)
 
     if can_be_told(node):
         node.say(f"snapshot create {name}")

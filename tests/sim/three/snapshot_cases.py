@@ -172,3 +172,30 @@ def main(name: str) -> int:
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1]))
+
+
+@case
+def a_cut_tells_its_own_id_although_a_replica_brings_a_namesake(three: Three) -> None:
+    primary = three.a
+    leave(three, three.b)
+    # This sorts c's `monday` after the primary's next snapshot.
+    take(three, "saturday")
+    take(three, "sunday")
+    take(three, "monday")
+    three.stop(three.c)
+    lose_snapshots(three, primary)
+    three.run(2.0)
+
+    # The cut waits for the primary's disk. Meanwhile c returns, and is slow to rename its snapshot.
+    now_s = three.world.clock.now_s
+    primary.snapshots.hangs_until_s = now_s + 4.0
+    verdicts = seeds.take(primary, "monday")
+    three.run(0.5)
+    three.c.start()
+    three.until(lambda: three.c.core.snapshots.index.snapshots)
+    three.c.snapshots.hangs_until_s = now_s + 8.0
+    three.until(lambda: verdicts)
+    assert verdicts[0].ok, verdicts[0]
+    assert primary.core.snapshots.find("monday").id != verdicts[0].snapshot_id
+    come_back(three, three.b)
+    three.run(FETCH_S)

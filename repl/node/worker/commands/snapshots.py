@@ -185,8 +185,8 @@ async def hold(call: Call, command: SnapshotHold) -> JsonObject:
 async def release(call: Call, command: SnapshotRelease) -> JsonObject:
     verdict = await call.ask(actions.ReleaseSnapshot(command.name, command.cancels))
     result = require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
-    taken = None if command.cancels else call.volume.snapshots.find(command.name)
-    return result | {"id": "" if taken is None else f"{taken.id:016x}"}
+    # By now, the name may find another snapshot, which a returning replica has brought.
+    return result | {"id": "" if command.cancels else f"{verdict.snapshot_id:016x}"}
 
 
 def _require_meant(
