@@ -228,6 +228,11 @@ class Verification(Feature):
         """Return the blocks of a client's read to compare; see `CheckedReads.cover_of`."""
         return self.checked_reads.cover_of(offset, length)
 
+    @property
+    def is_read_beside_writes(self) -> bool:
+        """Whether a client's read needs `defers_read`, which costs much more."""
+        return self.checked_reads.is_beside_writes
+
     def defers_read(self, read: Op, span: Span, again: Callable[[], None]) -> bool:
         """Return whether a client's read must wait for writes; see `CheckedReads.defers`."""
         is_deferred = self.checked_reads.defers(read, span, again)

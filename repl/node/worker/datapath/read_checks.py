@@ -44,7 +44,7 @@ class ReadChecks:
 
     def defers(self, request: Request) -> bool:
         """Return whether a read must wait for writes. The core then gets the request again."""
-        if not self._verification.checked_reads.is_beside_writes:
+        if not self._verification.is_read_beside_writes:
             return False
         span = request.offset, request.length
         return self._verification.defers_read(request, span, partial(self._resubmit, request))
