@@ -159,21 +159,6 @@ def play(name: str) -> None:
             raise
 
 
-def main(name: str) -> int:
-    """Print the outcome as the simulator's `--json` does."""
-    failures = []
-    try:
-        play(name)
-    except Violation as error:
-        failures.append({"rule": error.rule.value, "failure": str(error)})
-    print(json.dumps({"seeds": 1, "failures": failures}))
-    return len(failures)
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
-
-
 @case
 def a_cut_tells_its_own_id_although_a_replica_brings_a_namesake(three: Three) -> None:
     primary = three.a
@@ -199,3 +184,18 @@ def a_cut_tells_its_own_id_although_a_replica_brings_a_namesake(three: Three) ->
     assert primary.core.snapshots.find("monday").id != verdicts[0].snapshot_id
     come_back(three, three.b)
     three.run(FETCH_S)
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
