@@ -289,15 +289,31 @@ def test_a_record_outlasts_the_deletion_of_another_snapshot(storage, monday_daem
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
 
 
-def test_a_record_outlasts_a_task_that_dies_as_it_writes_another(storage, monday_daemon, tmp_path):
+def test_a_record_outlasts_a_task_that_dies_as_it_replaces_that(storage, monday_daemon, tmp_path):
     module = "PVE::Storage::Custom::Repl::Files"
     script = f"${module}::RECORDS_FOLDER = shift; record_snapshot(@ARGV)"
     perl = ["perl", f"-I{PLUGIN_FOLDER}", f"-M{module}=record_snapshot", "-e", script]
-    record = [tmp_path / "proxmox-records", "repl:base-100-disk-0", "tuesday", "6", "200"]
+    record = [tmp_path / "proxmox-records", "repl:base-100-disk-0", "monday", "6", "200"]
     task = subprocess.run(["prlimit", "--fsize=0", "--core=0", *perl, *record], check=False)
     assert task.returncode == -signal.SIGXFSZ
     monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
     assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+def test_guests_that_share_a_disk_keep_the_records_that_they_write_at_once(tmp_path):
+    module = "PVE::Storage::Custom::Repl::Files"
+    script = f"""
+        ${module}::RECORDS_FOLDER = shift;
+        my $guest = fork ? 'one' : 'other';
+        record_snapshot('repl:vm-100-disk-0', "$guest$_", 5, 100) for 1 .. 200;
+        exit if $guest eq 'other';
+        wait;
+        my @names = map {{ ("one$_", "other$_") }} 1 .. 200;
+        print scalar grep {{ recorded_snapshot('repl:vm-100-disk-0', $_) }} @names;
+    """
+    imports = f"-M{module}=record_snapshot,recorded_snapshot"
+    perl = ["perl", f"-I{PLUGIN_FOLDER}", imports, "-e", script, tmp_path]
+    assert subprocess.check_output(perl, text=True) == "400"
 
 
 def test_the_deletion_of_the_last_snapshot_leaves_no_record(storage, monday_daemon, tmp_path):

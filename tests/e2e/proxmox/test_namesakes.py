@@ -263,3 +263,70 @@ def test_nor_does_it_take_one_in_place_of_a_lost_one_of_the_other(site, alpha, s
     disk, _ = shared
     ctl(site.nodes["alpha"], "snapshot", "delete", disk, "monday")
     assert refusal(alpha.on_disk, "volume_snapshot", disk, "monday").code == "SNAPSHOT_EXISTS"
+
+
+@pytest.fixture(params=["qemu", "lxc"])
+def shared_vzdump(request, site, alpha, guest):
+    """Like `shared`, but a virtual machine has chosen the name of the containers' backups."""
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", config=monday_section(disk).replace("monday", "vzdump"))
+    alpha.on_disk("volume_snapshot", disk, "vzdump")
+    other = site.new_guest()
+
+    def set_others_state(state):
+        config = monday_section(disk, state, 1800000000).replace("monday", "vzdump")
+        site.place(other, "alpha", config=config, kind=request.param)
+
+    return disk, set_others_state
+
+
+def test_no_other_guest_deletes_a_virtual_machines_snapshot_vzdump(site, alpha, shared_vzdump):
+    disk, set_others_state = shared_vzdump
+    set_others_state("delete")
+    alpha.on_disk("volume_snapshot_delete", disk, "vzdump")
+    assert site.snapshots(disk) == ["vzdump"]
+
+
+def test_nor_does_it_take_one_in_its_place(site, alpha, shared_vzdump):
+    disk, set_others_state = shared_vzdump
+    set_others_state("prepare")
+    ctl(site.nodes["alpha"], "snapshot", "delete", disk, "vzdump")
+    assert refusal(alpha.on_disk, "volume_snapshot", disk, "vzdump").code == "SNAPSHOT_EXISTS"
+
+
+def test_a_backup_deletes_its_snapshot_although_another_leaves_the_disk_out(site, alpha, guest):
+    disk = alpha.alloc(guest)
+    backup = replace(alpha, caller="vzdump")
+    config = f"parent: vzdump\n\n[vzdump]\nmp0: repl:{disk},mp=/srv"
+    site.place(site.new_guest(), "alpha", config=f"{config}\n", kind="lxc")
+    site.place(guest, "alpha", config=f"{config},backup=1\nsnapstate: prepare\n", kind="lxc")
+    backup.on_disk("volume_snapshot", disk, "vzdump")
+    site.place(guest, "alpha", config=f"{config},backup=1\nsnapstate: delete\n", kind="lxc")
+    backup.on_disk("volume_snapshot_delete", disk, "vzdump")
+    assert not site.snapshots(disk)
+
+
+def test_a_restore_over_a_guest_deletes_no_snapshot_that_another_is_taking(site, alpha, guest):
+    disk = alpha.alloc(guest)
+    site.place(site.new_guest(), "alpha", config=monday_section(disk, "prepare"))
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    assert site.snapshots(disk) == ["monday"]
+
+
+def test_a_snapshot_that_another_guest_has_only_begun_keeps_none(site, alpha, guest, shared):
+    disk, _ = shared
+    site.place(guest, "alpha", config=monday_section(disk, "delete"))
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    assert not site.snapshots(disk)
+
+
+def test_a_backups_section_does_not_hide_the_record_of_a_virtual_machine(site, alpha, guest):
+    disk = alpha.alloc(guest)
+    site.place(site.new_guest(), "alpha", config=monday_section(disk).replace("monday", "vzdump"))
+    alpha.on_disk("volume_snapshot", disk, "vzdump")
+    ctl(site.nodes["alpha"], "snapshot", "delete", disk, "vzdump")
+    ctl(site.nodes["alpha"], "snapshot", "create", disk, "vzdump")
+    config = monday_section(disk, time_s=1800000000).replace("monday", "vzdump")
+    site.place(guest, "alpha", config=config, kind="lxc")
+    assert refusal(alpha.activate, disk, "vzdump").code == "NO_SUCH_SNAPSHOT"

@@ -1243,7 +1243,8 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snapname, @) {
     my @ids = ids_named($daemon, $volume, $name);
 
     # Proxmox has marked or removed the section of the guest for which it asks.
-    if (is_kept_snapshot($disk, $name)) {
+    my (undef, $recorded_s) = recorded_snapshot($disk->{volid}, $name);
+    if (is_kept_snapshot($disk, $name, $recorded_s // 0)) {
         warn "repl: $volume\@$name stays, because another guest has a snapshot with that name.\n";
         return;
     }

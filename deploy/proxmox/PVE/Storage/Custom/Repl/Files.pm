@@ -88,24 +88,23 @@ sub record_undos ($volume, @ids) {
 
 # Return the id of the snapshot that the plugin has taken under this name, and Proxmox's time of it.
 sub recorded_snapshot ($volid, $name) {
-    return map { /\A\Q$name\E ([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(snapshots_path($volid));
+    return map { /\A([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(snapshot_path($volid, $name));
 }
 
-# Record those two, or without them forget the name. Proxmox's lock of the guest keeps others out.
+# Record those two, or without them forget the name.
 sub record_snapshot ($volid, $name, @id_and_time) {
     return if !@id_and_time && !recorded_snapshot($volid, $name);
-    my $path = snapshots_path($volid);
-    my @lines = grep { !/\A\Q$name\E / } map { /\A(.+)\n\z/ } lines_of($path);
-    push @lines, "$name @id_and_time" if @id_and_time;
-    return if @lines ? write_lines($path, @lines) : unlink $path;
+    my $path = snapshot_path($volid, $name);
+    return if @id_and_time ? write_lines($path, "@id_and_time") : unlink $path;
     warn "repl: the snapshot $name of $volid is not recorded. Cannot write $path: $!\n";
     return;
 }
 
+# Each snapshot has its own file, because the guests that share a disk have no lock in common.
 # A volume can be renamed, but Proxmox renames no disk that has snapshots.
-sub snapshots_path ($volid) {
-    my $name = $volid =~ s/:/./r;
-    return "$RECORDS_FOLDER/$name.snapshots";
+sub snapshot_path ($volid, $name) {
+    my $disk = $volid =~ s/:/./r;
+    return "$RECORDS_FOLDER/$disk\@$name.snapshot";
 }
 
 sub lines_of ($path) {

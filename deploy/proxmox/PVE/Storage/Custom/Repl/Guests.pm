@@ -120,9 +120,10 @@ sub is_snapshot_with_ram ($disk, $snapname) {
     return any { /^vmstate:/m } snapshot_sections($disk, $snapname);
 }
 
-# Return the time in the configuration of a snapshot that has the disk, or 0.
+# Return the time in the configuration of a snapshot that has the disk, or 0. A backup comes last.
 sub snapshot_time ($disk, $snapname) {
-    my ($time_s) = map { /^snaptime: *([0-9]+)/m } snapshot_sections($disk, $snapname);
+    my @sections = (sections_of_no_backup($disk, $snapname), snapshot_sections($disk, $snapname));
+    my ($time_s) = map { /^snaptime: *([0-9]+)/m } @sections;
     return $time_s // 0;
 }
 
@@ -136,15 +137,23 @@ sub is_parent_snapshot ($disk, $snapname) {
     return any { /^parent: *\Q$snapname\E\s*$/m } @configs;
 }
 
-# Return whether a guest has the snapshot, and is not deleting it. The section of a container's
-# backup is no evidence, because it also has the disks that the backup leaves out.
-sub is_kept_snapshot ($disk, $snapname) {
-    return $snapname ne 'vzdump' && any { !/^snapstate:/m } snapshot_sections($disk, $snapname);
+# Return whether a guest has the snapshot, and is not deleting it. A task that is unfinished counts
+# only if it has reached the disk, and so has put its time into the record.
+sub is_kept_snapshot ($disk, $snapname, $recorded_s) {
+    my @kept = grep { !/^snapstate: *delete/m } sections_of_no_backup($disk, $snapname);
+    return any { !/^snapstate:/m || /^snaptime: *\Q$recorded_s\E\s*$/m } @kept;
 }
 
-# Return whether several guests mean a snapshot of the disk by this name, with the same exception.
+# Return whether several guests have this name for a snapshot of the disk, and not only for backups.
 sub is_shared_snapshot ($disk, $snapname) {
-    return $snapname ne 'vzdump' && snapshot_sections($disk, $snapname) > 1;
+    return snapshot_sections($disk, $snapname) > 1 && sections_of_no_backup($disk, $snapname) > 0;
+}
+
+# The section of a container's backup is no evidence, because it also has the disks that the backup
+# leaves out. Proxmox reserves that name only for containers.
+sub sections_of_no_backup ($disk, $snapname) {
+    my @guests = grep { $snapname ne 'vzdump' || $_->{type} ne 'lxc' } guests();
+    return map { sections_named(config_of($_) // '', $disk, $snapname) } @guests;
 }
 
 # Proxmox writes a snapshot's section before it has the disks' snapshots taken.
