@@ -332,6 +332,20 @@ def test_a_start_outwaits_the_force_detach_of_an_unused_device(storage, template
     assert storage.activate("vm-100-disk-0").name == "a"
 
 
+def test_a_backup_outwaits_a_daemon_that_shows_no_hold_yet(storage, template_daemon, tmp_path):
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    in_use = '{"error": {"code": "DEVICE_IN_USE", "what": "", "why": "", "next": ""}}'
+    script = f"#!/bin/sh\n[ $4 = detach ] && echo '{in_use}' || echo {{}}\n"
+    (tmp_path / "replctl").write_text(script)
+    (tmp_path / "devices").mkdir()
+    (tmp_path / "devices/a").symlink_to("/dev/null")
+    held = (200, {"holder": {"node": "alpha", "number": 1}})
+    template_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+    template_daemon.on("GET", "/v1/volumes/a", (200, {}), held)
+    template_daemon.on("POST", "/v1/volumes/a/acquire", (200, {}))
+    assert storage.activate("vm-100-disk-0").name == "a"
+
+
 @pytest.fixture
 def unsynced_daemon(tmp_path):
     """A daemon that takes a snapshot of guest 100's disk, although its sync has not finished."""

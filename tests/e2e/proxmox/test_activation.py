@@ -387,6 +387,24 @@ def test_but_not_one_that_has_a_failed_device(site, alpha, disk, losses):
 
 
 @pytest.mark.slow
+def test_nor_if_the_target_has_not_seen_the_new_hold(site, alpha, guest, disk, tmp_path):
+    site.place(guest, "alpha", lock="migrate", config=f"scsi0: repl:{disk}\n")
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    # Any request follows the target's reading of the holds.
+    pause = {"migrated_from": "alpha", "pauses_at": [str(fifo)]}
+    activate = (site.storage("gamma").on_storage, "activate_volume", disk, None, {})
+    options = ("--no-partitions", "--hold", "--take-over", "--confirm", disk)
+    with opened(alpha.path(disk)), ThreadPoolExecutor(1) as thread:
+        end_hold(site, disk)
+        wait_for(lambda: not Folder(site.nodes["alpha"].folder, disk).load(), what="it has failed")
+        task = thread.submit(refusal, *activate, **pause)
+        with paused_at(fifo):
+            site.nodes["alpha"].ctl_ok("attach", disk, *options)
+        assert task.result().code == "HOLD_LOST"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["beta", "gamma"])
 def test_a_guest_that_is_recovered_amid_a_migration_has_the_last_write(
     site, alpha, guest, disk, node

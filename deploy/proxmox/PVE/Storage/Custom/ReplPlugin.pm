@@ -859,7 +859,7 @@ sub acquire ($daemon, $disk) {
 
     # Without a hold, a device that is still here can only fail. It must not pass for a new one.
     if (!$own) {
-        detach_leftover($daemon, $volume);
+        detach_if_unused($daemon, $volume) or refuse_unheld_device($disk);
         require_no_failed_device($daemon, $disk);
     }
 
@@ -874,7 +874,12 @@ sub acquire ($daemon, $disk) {
         require_no_failed_device_on($daemon, $disk, $source) if @others;
         my %request = (node => this_node(), beside => $source);
         my $join = sub { $daemon->post("volumes/$volume/acquire", %request) };
-        return ('--beside', $source) if unless_code(['NOT_ATTACHED'], $join);
+        if (unless_code(['NOT_ATTACHED'], $join)) {
+
+            # This node may have read outdated holds, or the source may have got a new one since.
+            require_no_failed_device_on($daemon, $disk, $source);
+            return ('--beside', $source);
+        }
 
         # No node holds a disk that this migration has created, to copy a local one into it.
         refuse_lost($disk, $source) if may_be_used_on($source, $disk);
@@ -890,6 +895,13 @@ sub acquire ($daemon, $disk) {
     }
     $daemon->post("volumes/$volume/acquire", node => this_node());
     return;
+}
+
+# The caller outwaits this. Either the device fails, or a daemon that is starting finds its hold.
+sub refuse_unheld_device ($disk) {
+    my $why = 'its device is open, but repld shows no hold of this node';
+    my $next = "replctl status $disk->{name}";
+    return fail('ATTACH_BUSY', "$disk->{volname} cannot be activated yet.", $why, $next);
 }
 
 # A running migration needs both holds, and nothing else may use the disk beside the other holder.
