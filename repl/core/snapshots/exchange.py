@@ -156,6 +156,13 @@ class Exchange:
             nodes.append(self._volume.third.name)
         return sorted(nodes)
 
+    def can_lend(self, source: Peer, snapshot_id: int) -> bool:
+        """Return whether the peer or the follower can be asked for a range of a snapshot now."""
+        if source is self.peer:
+            return source.name in self.holders(snapshot_id)
+        is_held = any(each.id == snapshot_id for each in self.of_follower.snapshots)
+        return source is self._volume.third and is_held
+
     def suspect_holders(self, snapshot_id: int) -> list[str]:
         """Return those of `holders` whose copy is suspect."""
         volume = self._volume

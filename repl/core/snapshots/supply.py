@@ -1,13 +1,15 @@
 """Getting good content for blocks that a snapshot shares with a damaged backing.
 
 The leader of the pair gets them from the peer's replica. Any node can ask for them from the peer's
-snapshot, because that never changes. The reader refuses what contradicts its stored digests.
+snapshot, because that never changes, and a primary then asks its follower. The reader refuses what
+contradicts its stored digests.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from repl.core import wire
 from repl.core.model.coverage import mask_of, spans_of
@@ -15,7 +17,7 @@ from repl.core.model.differences import Span
 from repl.core.model.procedure import Procedure, Steps
 from repl.core.model.verify_jobs import Fetched
 from repl.core.snapshots.exchange import Exchange
-from repl.core.state.volume_state import VolumeState
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.urgent import Urgent
 
 #: Gets (offset, data) for the blocks that could be supplied.
@@ -63,21 +65,31 @@ class Supply:
     def _ask(
         self, snapshot_id: int, spans: list[Span], patches: list[tuple[int, bytes]], then: Then
     ) -> Steps:
-        volume, exchange, step = self._volume, self._exchange, wire.PAYLOAD_BYTES_MAX
+        step = wire.PAYLOAD_BYTES_MAX
         parts = [
             (at, min(step, offset + length - at))
             for offset, length in spans
             for at in range(offset, offset + length, step)
         ]
+        volume, exchange = self._volume, self._exchange
         for offset, length in parts:
-            if exchange.peer is None or exchange.peer.name not in exchange.holders(snapshot_id):
-                break
-            # A release that does not know `length` holds no snapshot 0, and so refuses.
-            body = {"id": snapshot_id, "base": 0, "length": length}
-            answer = exchange.ask(exchange.peer, offset, body)
-            until_s = volume.now + volume.timeouts.peer_timeout_s
-            yield lambda: answer() or not exchange.is_current or volume.now > until_s  # noqa: B023
-            if not answer() or answer.value.error:
-                break
-            patches.append((offset, answer.value.payload[:length]))
+            for source in (exchange.peer, volume.third):
+                if source is None or not exchange.can_lend(source, snapshot_id):
+                    continue
+                # A release that does not know `length` holds no snapshot 0, and so refuses.
+                body = {"id": snapshot_id, "base": 0, "length": length}
+                answer = exchange.ask(source, offset, body)
+                until_s = volume.now + volume.timeouts.peer_timeout_s
+                yield partial(self._has_waited, answer, source, snapshot_id, until_s)
+                if answer() and not answer.value.error:
+                    patches.append((offset, answer.value.payload[:length]))
+                    break
+            else:
+                break  # the read fails without this part
         then(patches)
+
+    def _has_waited(
+        self, answer: Callable[[], bool], source: Peer, snapshot_id: int, until_s: float
+    ) -> bool:
+        is_gone = not self._exchange.can_lend(source, snapshot_id)
+        return answer() or is_gone or self._volume.now > until_s

@@ -194,3 +194,15 @@ def test_the_past_damage_of_a_former_replica_does_not_displace_listed_damage():
         for node in (secondary, primary):
             ranges = ctl(node, "verify", "db", "--show", exit_status=10)["ranges"]
             assert [each["damaged_on"] for each in ranges] == [primary.name, secondary.name]
+
+
+@pytest.mark.parametrize("keeper", ["secondary", "follower"])
+def test_a_snapshot_is_read_from_the_only_node_that_has_saved_the_good_block(nodes, keeper):
+    name = f"saved-on-{keeper}"
+    roles = create_with_digests(nodes, name)
+    ctl(roles.primary, "snapshot", "create", name, "monday")
+    for node in nodes:
+        if node is not getattr(roles, keeper):
+            rot(nodes, name, node, FIRST)
+    write(roles.primary, name, bytes(BLOCK_BYTES), FIRST)
+    assert read(roles.primary, f"{name}@monday") == DATA
