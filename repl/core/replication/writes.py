@@ -272,7 +272,9 @@ class ClientWrites:
 
     def _as_held(self, write: Write) -> HeldRequest:
         """Return a new write in the form in which it waits for the end of a freeze."""
-        resubmit = partial(self.write, write.op, write.kind, write.offset, write.length, write.fua)
+        # The rest of a zeroing must keep the sync that its earlier pieces need.
+        fua = write.fua or write.needs_local_sync
+        resubmit = partial(self.write, write.op, write.kind, write.offset, write.length, fua)
         payload_bytes = write.length if write.kind is _WRITE else 0
         return HeldRequest(write.op, resubmit, payload_bytes)
 
