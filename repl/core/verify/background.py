@@ -159,6 +159,9 @@ class Background:
         self._cursor = seen.end
         self._on_seen(seen)
 
+    def on_damage_seen(self, seen: Seen) -> None:
+        self._on_seen(seen)
+
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         """A background pass repairs nothing."""
 

@@ -61,6 +61,9 @@ class Forgotten:
     def on_compared(self, seen: Seen) -> None:
         self._on_seen(seen)
 
+    def on_damage_seen(self, seen: Seen) -> None:
+        """These ranges count as damaged already."""
+
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         """A self-check repairs nothing."""
 

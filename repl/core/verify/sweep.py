@@ -71,6 +71,9 @@ class Listener(Protocol):
     def on_compared(self, seen: Seen) -> None:
         """The cursor has passed this range."""
 
+    def on_damage_seen(self, seen: Seen) -> None:
+        """A check has left damage in a piece that is still reserved, ahead of the cursor."""
+
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         """So many bytes of the piece at `offset` were copied."""
 
@@ -310,6 +313,10 @@ class Sweep:
                 self._listener.on_sweep_failed(outcome.error)
             return
         assert outcome.seen is not None
+        # A partial write would hide this damage before the chunk's other pieces are checked.
+        # A heal has condemned what it cannot replace, and a repair visits only listed ranges.
+        if self._aim == Aim() and any(outcome.seen.damaged.values()):
+            self._listener.on_damage_seen(outcome.seen)
         chunk.seen.add(outcome.seen)
         self._checks -= 1
         # A heal mostly waits for syncs, so it earns no rest.

@@ -609,6 +609,11 @@ class Verification(Feature):
         advanced = revised.advance(seen.end, repaired_bytes)
         self._change(advanced.stop_on_new_damage(self.results, now_s))
 
+    def on_damage_seen(self, seen: Seen) -> None:
+        revised = self.results.record(seen, 0, self._volume.wall_clock_s, self._replica_count)
+        if revised != self.results:
+            self._change(replace(revised, revision=revised.revision + 1))
+
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         self._repaired[offset] = self._repaired.get(offset, 0) + count_bytes
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from unittest import mock
 
+from repl.core import actions
 from repl.core.model import condemned
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
@@ -99,6 +100,23 @@ def a_partial_write_behind_the_check_that_finds_a_loss_is_rejected(pair: Pair) -
     pair.checker.plant(pair.secondary, AT, 2)
     write = _write_a_part_during_a_check(pair)
     expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
+@case
+def a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first(pair: Pair) -> None:
+    # Only nodes that have exchanged their results take the next order at once.
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    pair.checker.plant(pair.primary, AT, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    locks = pair.primary.core.parts.writes.locks
+    pair.primary.command(actions.StartVerify(VerifyOrder()), lambda _verdict: None)
+    pair.until(lambda: locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    client.submit(write)
+    pair.until(lambda: write.ended is not None)
+    expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
 
 
 def begin_write(pair: Pair, offset: int, kind: OpKind = OpKind.WRITE) -> None:

@@ -70,6 +70,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "a-verify-lists-damage-only-at-its-cursor",
+        "a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first",
+        Edit("Sweep._on_checked", "self._listener.on_damage_seen(outcome.seen)", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
         "strict-lists-no-mismatch",
         "strict_lists_a_mismatch_without_a_peer",
         Edit("CheckedReads._revise", "self._lists_unhealed", "False"),
