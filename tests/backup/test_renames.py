@@ -291,6 +291,19 @@ def test_a_standby_is_led_to_its_undeleted_source_and_not_to_a_namesake(store):
     assert "shop far --line v2" in question.to_json()["next"]
 
 
+@pytest.mark.parametrize("has_namesake", [False, True])
+def test_a_standby_is_led_to_a_source_that_was_undeleted_and_renamed(store, has_namesake):
+    held = back_up(store, "db", "v1").manifest
+    deleted = fate("v1", "db", is_deleted=True)
+    record(store, deleted, fate("v2", "db", "shop", origin_id="v1"))
+    back_up(store, "shop", "v2", "b")
+    if has_namesake:
+        back_up(store, "db", "v3", "c")
+    backup, question = standby.next_backup(reopened(store), standby.holding({}, held), "far")
+    assert backup is None
+    assert "shop far --line v2" in question.to_json()["next"]
+
+
 def test_an_activation_supersedes_the_last_backup_of_a_renamed_source(store):
     followed = standby_of_renamed(store)
     back_up(store, "shop", "v1", "b")

@@ -95,6 +95,15 @@ def next_backup(
     source = present_name(store, standby["source"], standby["line"])
     held_id = standby["backup"]
     words = store.backend.words
+    if (taker := _under_new_name(store, source, standby["line"])) is not None:
+        return None, Refused(
+            f"{volume} does not follow the newest backup of {source}.",
+            f"a volume that was undeleted or restored from {source} is now {taker.volume}, and "
+            f"{choosing.describe(taker)}. That data may lack what {volume} holds",
+            f"if that is the data to keep:  replctl backup follow {words} {taker.volume} {volume} "
+            f"--line {taker.line}",
+            code="STANDBY_OTHER_LINE",
+        )
     newest, rival = choosing.for_standby(store, source, standby["line"])
     if newest and twins.is_marked(store, newest.line):
         return None, choosing.refusal_of_twins(store, newest)
@@ -139,6 +148,17 @@ def next_backup(
             code="STANDBY_OTHER_LINE",
         )
     return newest, None
+
+
+def _under_new_name(store: Store, source: str, line: str) -> Manifest | None:
+    """Return the newest backup under the name to which another volume has taken a whole line."""
+    tag = store.tag(line)
+    names = {each.present for each in store.rename_marks() if each.through and each.line == tag}
+    if not names or any(each.line == tag for each in store.index(source)):
+        return None
+    entries = store.index()
+    names &= {each.volume for each in entries if each.line == tag}
+    return next(store.manifests_of(each.id for each in entries if each.volume in names), None)
 
 
 def _later_under_other_name(store: Store, backup: Manifest) -> Manifest | None:
