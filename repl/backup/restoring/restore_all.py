@@ -44,6 +44,7 @@ from repl.messages.steps import Advice, Step
 #: Who may connect. It applies before the data is there.
 _GUARD: Final = "clients"
 _UNDO_STEM: Final = "before-restore-"
+_ROLLBACK_STEM: Final = "before-rollback-"
 #: The `feature_level` in the listing from which a node takes the setting `replicas`.
 _THREE_REPLICAS_LEVEL: Final = 2
 #: The one from which it records `settings_from`.
@@ -285,7 +286,7 @@ class ClusterRestore:
     def _take_up(self, volume: VolumeRestore, line: str) -> str | None:
         """Go on with a volume to which an earlier run has given its data. Return that backup."""
         recorded = descent.held(self._store, line)
-        held = self._last_since(volume.name, recorded) if recorded else self._held(volume.name)
+        held = self._last_since(volume, line, recorded) if recorded else self._held(volume.name)
         if held is None:
             return None
         held_id = held.removeprefix(SALVAGED_STEM)
@@ -298,21 +299,49 @@ class ClusterRestore:
         # Even after a refusal, that backup decides the instant of the volumes that it mounts.
         if not recorded:
             self._require_not_undone(volume.name, held)
+        self._note_rollback(volume, held)
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
         return held
 
-    def _last_since(self, name: str, recorded: str) -> str:
-        """Return the recorded backup, or the last one that has replaced it.
+    def _note_rollback(self, volume: VolumeRestore, held: str) -> None:
+        """Tell of a rollback since the restore. Nothing records which snapshot it went to."""
+        marks = list(self._client.run(SnapshotList(), volume.name)["bookmarks"])
+        if volume.backup is None or RESTORED_STEM + held not in marks:
+            return
+        later = marks[marks.index(RESTORED_STEM + held) :]
+        if any(each.startswith(_ROLLBACK_STEM) for each in later):
+            words = f"{self._store.backend.words} {volume.backup.id} --volume {volume.name}"
+            volume.notes.append(
+                "it has had a rollback, which may have undone its restore. To replace its data "
+                f"with that backup, run on its primary:  replctl backup restore {words}"
+            )
+
+    def _last_since(self, volume: VolumeRestore, line: str, recorded: str) -> str:
+        """Return the recorded backup, or the last one that has replaced it. Raises Refused.
 
         A store does not hear of every restore: it may be read-only, or not be the restore's store.
         """
-        self._require_no_standby(name)
-        listing = self._client.run(SnapshotList(), name)
-        restored = _restored_in(listing)
-        # A replica that lacks the recorded one's bookmark may have missed that restore.
-        if restored and (recorded in restored or listing.get("unwritten_since")):
+        self._require_no_standby(volume.name)
+        listing = self._client.run(SnapshotList(), volume.name)
+        if not (restored := _restored_in(listing)):
+            return recorded
+        if recorded in restored or listing.get("unwritten_since"):
             return restored[-1]
+        # Either restore may have been the last, so both must be of the same data.
+        own_ids = [line, listing["volume_id"]]
+        marked_id = restored[-1].removeprefix(SALVAGED_STEM)
+        marked = descent.origin_of(self._store, marked_id, own_ids)
+        wanted = [volume.backup] if volume.backup else volume.candidates
+        if not any(self.inventory.is_own(each, own_ids) for each in wanted):
+            self._require_continued(volume.name, marked, wanted)
         return recorded
+
+    def _require_continued(
+        self, name: str, origin: descent.Origin | None, backups: list[Manifest]
+    ) -> None:
+        """Raise Refused unless one of these backups is of the data that a volume has got."""
+        if origin is None or not any(self.inventory.continues(it, origin) for it in backups):
+            raise has_data(self._store, name)
 
     def _compare_with_store(self, volume: VolumeRestore, line: str, held_id: str) -> None:
         """Name the backups that a restored volume lacks, as after a rehearsal.
@@ -328,8 +357,7 @@ class ClusterRestore:
         ]
         if lacked and len(lacked) == len(volume.candidates):
             origin = descent.origin_of(self._store, held_id, own_ids)
-            if origin is None or not any(self.inventory.continues(it, origin) for it in lacked):
-                raise has_data(self._store, name)
+            self._require_continued(name, origin, lacked)
         for each in lacked:
             which = "the later backup" if each.id > held_id else "the backup"
             words = f"{self._store.backend.words} {each.id} --volume {name}"

@@ -191,4 +191,17 @@ def test_a_restore_onto_a_replica_without_the_rehearsals_bookmark_counts(tmp_pat
         ctl(alpha, "move", "db", "--from=alpha", f"--to={free}")
         ctl(alpha, "switch", "db", f"--to={free}")
         ctl(nodes[free], "backup", "restore", other, "latest", "--volume=db", "--confirm=db")
-        assert errors_of(nodes[free], "far", "db") == {"db": "VOLUME_EXISTS"}
+        unwritten = errors_of(nodes[free], "far", "db")
+        steps.write(nodes[free], (0, MIB), volume="db")
+        assert unwritten == errors_of(nodes[free], "far", "db") == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_run_tells_of_a_rollback_that_may_have_undone_the_restore(sites):
+    home, far = sites
+    back_up(home)
+    ctl(far, *RESTORE_ALL)
+    later_id = back_up(home)
+    done = ctl(far, "backup", "restore", "far", later_id, "--volume=db", "--confirm=db")
+    assert later_id not in notes_of(far)
+    ctl(far, "snapshot", "rollback", "db", done["undo"], "--confirm=db")
+    assert later_id in notes_of(far)
