@@ -14,6 +14,7 @@ volume's change map tells of writes, and its entry of an operator's `set` (`sett
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -45,6 +46,7 @@ from repl.messages.steps import Advice, Step
 _GUARD: Final = "clients"
 _UNDO_STEM: Final = "before-restore-"
 _ROLLBACK_STEM: Final = "before-rollback-"
+_UNDO_NAME: Final = re.compile(rf"({_UNDO_STEM}|{_ROLLBACK_STEM})[0-9]{{8}}-[0-9]{{6}}")
 #: The `feature_level` in the listing from which a node takes the setting `replicas`.
 _THREE_REPLICAS_LEVEL: Final = 2
 #: The one from which it records `settings_from`.
@@ -110,6 +112,21 @@ def _restored_in(listing: dict[str, Any]) -> list[str]:
     marks = {snapshot_id: mark for mark, snapshot_id in listing["bookmarks"].items()}
     found = (marks.get(it, "").removeprefix(RESTORED_STEM) for it in listing.get("restored", ()))
     return [each for each in found if ID_PATTERN.fullmatch(each.removeprefix(SALVAGED_STEM))]
+
+
+def _last_overwrite(listing: dict[str, Any], held: str) -> str:
+    """Return the stem of the last undo snapshot that is known to follow a restore, or "".
+
+    A replica that has missed a restore fetches its undo snapshot, but gets no bookmark of its end.
+    """
+    marks = list(listing["bookmarks"])
+    if listing.get("unwritten_since") or RESTORED_STEM + held not in marks:
+        return ""
+    later = marks[marks.index(RESTORED_STEM + held) :]
+    stems = [found[1] for each in later if (found := _UNDO_NAME.match(each))]
+    # A name that several bookmarks have is listed in the place of the first.
+    is_repeated = not set(listing.get("restored", ())) <= set(listing["bookmarks"].values())
+    return "" if not stems or (stems[-1] == _UNDO_STEM and is_repeated) else stems[-1]
 
 
 class ClusterRestore:
@@ -299,18 +316,23 @@ class ClusterRestore:
         # Even after a refusal, that backup decides the instant of the volumes that it mounts.
         if not recorded:
             self._require_not_undone(volume.name, held)
-        self._note_rollback(volume, held)
+        self._heed_overwrites(volume, line, held)
         self._observer.say(f"{volume.name} has got backup {held_id} before.")
         return held
 
-    def _note_rollback(self, volume: VolumeRestore, held: str) -> None:
-        """Tell of a rollback since the restore. Nothing records which snapshot it went to."""
-        marks = list(self._client.run(SnapshotList(), volume.name)["bookmarks"])
-        if volume.backup is None or RESTORED_STEM + held not in marks:
-            return
-        later = marks[marks.index(RESTORED_STEM + held) :]
-        if any(each.startswith(_ROLLBACK_STEM) for each in later):
-            words = f"{self._store.backend.words} {volume.backup.id} --volume {volume.name}"
+    def _heed_overwrites(self, volume: VolumeRestore, line: str, held: str) -> None:
+        """Tell of a rollback since the restore. Raises Refused after a restore of unknown data."""
+        name = volume.name
+        listing = self._client.run(SnapshotList(), name)
+        stem = _last_overwrite(listing, held)
+        if stem == _UNDO_STEM:
+            own_ids = [line, listing["volume_id"]]
+            if not any(self.inventory.is_own(each, own_ids) for each in volume.candidates):
+                refusal = has_data(self._store, name)
+                refusal.why = "another restore onto it has begun since, and may have ended"
+                raise refusal
+        elif stem == _ROLLBACK_STEM and volume.backup is not None:
+            words = f"{self._store.backend.words} {volume.backup.id} --volume {name}"
             volume.notes.append(
                 "it has had a rollback, which may have undone its restore. To replace its data "
                 f"with that backup, run on its primary:  replctl backup restore {words}"

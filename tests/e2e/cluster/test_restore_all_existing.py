@@ -10,8 +10,8 @@ from repl.cli.salvage import SALVAGED_EXIT_STATUS
 from tests.e2e.cluster.test_backups_of_three import cluster
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.snapshots import steps
-from tests.support.daemon import MIB
-from tests.support.listing import ctl, wait_healthy
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import DEADLINE_S, ctl, wait_healthy, wait_listed
 
 pytestmark = pytest.mark.slow
 
@@ -205,3 +205,26 @@ def test_a_run_tells_of_a_rollback_that_may_have_undone_the_restore(sites):
     assert later_id not in notes_of(far)
     ctl(far, "snapshot", "rollback", "db", done["undo"], "--confirm=db")
     assert later_id in notes_of(far)
+    ctl(far, "backup", "restore", "far", later_id, "--volume=db", "--confirm=db")
+    steps.write(far, (0, MIB), volume="db")
+    assert later_id not in notes_of(far)
+
+
+def test_a_replica_that_has_missed_a_restore_does_not_report_the_rehearsed_backup(tmp_path):
+    other = str(tmp_path / "other")
+    with cluster(tmp_path / "store", 2) as nodes:
+        alpha, beta = nodes
+        ctl(alpha, "backup", "init", other, "--no-key")
+        for store in (other, "far"):
+            create(alpha)
+            steps.write(alpha, (0, MIB), volume="db")
+            ctl(alpha, "backup", "create", "db", store)
+            ctl(alpha, "delete", "db", "--confirm=db")
+        ctl(alpha, *RESTORE_ALL, "db")
+        wait_healthy(alpha, "db")
+        ctl(beta, "disconnect", "db")
+        wait_listed(alpha, "db", lambda volume: not volume["in_sync"])
+        done = ctl(alpha, "backup", "restore", other, "latest", "--volume=db", "--confirm=db")
+        ctl(beta, "connect", "db")
+        wait_for(lambda: "beta" in steps.holders(beta, "db").get(done["undo"], ()), DEADLINE_S)
+        assert errors_of(beta, "far", "db") == {"db": "VOLUME_EXISTS"}
