@@ -316,6 +316,25 @@ def test_guests_that_share_a_disk_keep_the_records_that_they_write_at_once(tmp_p
     assert subprocess.check_output(perl, text=True) == "400"
 
 
+def keep_record_in_former_format(tmp_path):
+    (record,) = (tmp_path / "proxmox-records").iterdir()
+    former = record.with_name("repl.base-100-disk-0.snapshots")
+    former.write_text(f"monday {record.read_text()}")
+    record.unlink()
+
+
+def test_a_record_in_the_former_format_still_counts(storage, monday_daemon, tmp_path):
+    keep_record_in_former_format(tmp_path)
+    monday_daemon.on("GET", "/v1/volumes/a/snapshots", monday_of("4"))
+    assert code_of(storage.activate, "base-100-disk-0", "monday") == "NO_SUCH_SNAPSHOT"
+
+
+def test_a_deletion_removes_a_record_in_the_former_format(storage, monday_daemon, tmp_path):
+    keep_record_in_former_format(tmp_path)
+    delete_monday(storage)
+    assert not list((tmp_path / "proxmox-records").iterdir())
+
+
 def test_the_deletion_of_the_last_snapshot_leaves_no_record(storage, monday_daemon, tmp_path):
     delete_monday(storage)
     assert not list((tmp_path / "proxmox-records").iterdir())

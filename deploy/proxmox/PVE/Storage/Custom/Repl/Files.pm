@@ -88,14 +88,17 @@ sub record_undos ($volume, @ids) {
 
 # Return the id of the snapshot that the plugin has taken under this name, and Proxmox's time of it.
 sub recorded_snapshot ($volid, $name) {
-    return map { /\A([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(snapshot_path($volid, $name));
+    my @id_and_time = map { /\A([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(snapshot_path($volid, $name));
+    return @id_and_time if @id_and_time;
+    return map { /\A\Q$name\E ([0-9a-f]+) ([0-9]+)\n\z/ } lines_of(former_path($volid));
 }
 
 # Record those two, or without them forget the name.
 sub record_snapshot ($volid, $name, @id_and_time) {
     return if !@id_and_time && !recorded_snapshot($volid, $name);
     my $path = snapshot_path($volid, $name);
-    return if @id_and_time ? write_lines($path, "@id_and_time") : unlink $path;
+    my $is_done = @id_and_time ? write_lines($path, "@id_and_time") : remove_file($path);
+    return if $is_done && forget_former_line($volid, $name);
     warn "repl: the snapshot $name of $volid is not recorded. Cannot write $path: $!\n";
     return;
 }
@@ -105,6 +108,25 @@ sub record_snapshot ($volid, $name, @id_and_time) {
 sub snapshot_path ($volid, $name) {
     my $disk = $volid =~ s/:/./r;
     return "$RECORDS_FOLDER/$disk\@$name.snapshot";
+}
+
+# In the former format, one file has a line for each snapshot of the disk.
+sub former_path ($volid) {
+    my $disk = $volid =~ s/:/./r;
+    return "$RECORDS_FOLDER/$disk.snapshots";
+}
+
+# Return whether that file now lacks the name.
+sub forget_former_line ($volid, $name) {
+    my $path = former_path($volid);
+    my @lines = map { /\A(.+)\n\z/ } lines_of($path);
+    my @kept = grep { !/\A\Q$name\E / } @lines;
+    return 1 if @kept == @lines;
+    return @kept ? write_lines($path, @kept) : remove_file($path);
+}
+
+sub remove_file ($path) {
+    return unlink($path) || !-e $path;
 }
 
 sub lines_of ($path) {
