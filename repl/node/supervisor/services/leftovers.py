@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from repl.config.services import ServiceSettings, parse_service
@@ -35,6 +35,18 @@ def follow_rename(run: Path, former: str, name: str) -> None:
             path_of(run, former).rename(path_of(run, name))
 
 
+def directories_of_others(run: Path, volume: str) -> list[str]:
+    """Return the mount points to which the services of other volumes may still write."""
+    found: list[str] = []
+    own = record_path(run, volume)
+    for path in set(own.parent.glob("[!.]*.json")) - {own}:
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            fields = json.loads(path.read_bytes())
+            if fields["boot_id"] == boot_id():
+                found += fields["directories"]
+    return found
+
+
 class Leftovers:
     """The record of one volume's started services, which a daemon reads after a crash."""
 
@@ -52,9 +64,13 @@ class Leftovers:
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
-    def save(self, started: Sequence[ServiceSettings]) -> None:
-        """Replace the record. A failure is only logged: it is no reason to stop a service."""
-        fields = {"boot_id": boot_id(), "started": [each.to_entry() for each in started]}
+    def save(self, started: Sequence[ServiceSettings], directories: Iterable[str] = ()) -> None:
+        """Replace the record. A failure is only logged: it is no reason to stop a service.
+
+        directories: the mount points to which they may write, also those that are bare by now.
+        """
+        entries = [each.to_entry() for each in started]
+        fields = {"boot_id": boot_id(), "started": entries, "directories": sorted(directories)}
         new = self._path.with_name(f".{self._path.name}")
         try:
             if not started:

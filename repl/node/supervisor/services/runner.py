@@ -766,7 +766,10 @@ class Runner:
 
     def _save_leftovers(self) -> None:
         left = (*self._started, *self._survivors.abandoned)
-        self._leftovers.save([each.settings for each in left])
+        known = (each.settings for each in (*self.services, *left, *self._outlived))
+        directories = {each.words[0] for each in known if each.kind == "mount"}
+        has_program = any(map(is_program, left))
+        self._leftovers.save([each.settings for each in left], directories if has_program else ())
 
     # Watching.
 

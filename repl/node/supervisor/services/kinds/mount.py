@@ -35,6 +35,7 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
+from repl.node.supervisor.services.leftovers import directories_of_others
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
 
@@ -79,6 +80,12 @@ def _cover_of(site: Site, point: str) -> Mount | None:
     if any(each is None or Path(each.source).is_relative_to(point) for each in covers):
         return None
     return next((each for each in covers if each not in _mounts_of(site)), None)
+
+
+def _used_by_others(site: Site, real: str) -> str:
+    """Return a mount point inside a directory to which another volume's programs may write."""
+    others = directories_of_others(site.run, site.leader or site.volume)
+    return next((each for each in others if os.path.realpath(each).startswith(f"{real}/")), "")
 
 
 class MountService(AttachedService):
@@ -129,6 +136,9 @@ class MountService(AttachedService):
             require_no_volume_below(Host(), real, devices)
         except ReplError as error:
             return self._unavailable(error.why, error.advice)
+        if inner := _used_by_others(self._site, real):
+            why = f"a mount on {real} would get what another volume's services write to {inner}"
+            return self._unavailable(why, f"give that volume a directory outside {real}")
         return None
 
     async def _find_lack(self, prelude: Prelude) -> Lack | None:
@@ -242,7 +252,7 @@ class MountService(AttachedService):
             await self._unprotect()
 
     async def clean_up(self) -> None:
-        await self._change_attribute(lambda path: unprotect_hidden(os.path.realpath(path)))
+        await self._clear_attribute(unprotect_hidden)
 
     async def _protect(self) -> None:
         was_immutable = await self._change_attribute(partial(protect_if_bare, as_hidden=True))
@@ -258,7 +268,17 @@ class MountService(AttachedService):
         was_immutable, self._was_immutable = self._was_immutable, None
         await self.clean_up()
         if not was_immutable:
-            await self._change_attribute(unprotect)
+            await self._clear_attribute(unprotect)
+
+    async def _clear_attribute(self, clear: Callable[[str], None]) -> None:
+        """Leave the attribute while it also guards the services of a volume further in."""
+
+        def clear_unless_needed(directory: str) -> None:
+            real = os.path.realpath(directory)
+            if not _used_by_others(self._site, real):
+                clear(real)
+
+        await self._change_attribute(clear_unless_needed)
 
     async def _change_attribute(self, change: Callable[[str], bool | None]) -> bool | None:
         def change_in_turn() -> bool | None:
