@@ -219,8 +219,12 @@ class Host:
         # A mount point inside one of these filesystems is part of the volume's data.
         spared = {mount.device for mount in mounted}
         for point in dict.fromkeys(mount.point for mount in mounted):
-            protect = partial(immutable.protect_covered, point, spared)
-            bounded(protect, late=None, key=f"protect {point}")
+            # Another filesystem that is mounted inside goes with this one.
+            inside = [each.point for each in self.mounts() if each.point.startswith(f"{point}/")]
+            for path in (point, *inside):
+                inner = os.path.relpath(path, point)
+                protect = partial(immutable.protect_covered, point, spared, inner)
+                bounded(protect, late=None, key=f"protect {point}")
 
     def unprotect_point(self, point: str) -> None:
         """Undo `protect_points` for one directory."""

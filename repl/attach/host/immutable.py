@@ -56,15 +56,20 @@ def unprotect(directory: str) -> None:
     _change(directory, is_immutable=False)
 
 
-def protect_covered(point: str, spared: Collection[str]) -> None:
+def protect_covered(point: str, spared: Collection[str], inner: str = ".") -> None:
     """Set the attribute on the empty directory that a mount hides, and mark it as repl's own.
 
     Like `protect_if_bare`, it does nothing where that is not possible.
     spared: the "major:minor" of filesystems whose directories are left alone.
+    inner: protect the hidden directory at this relative path instead.
     """
     if _KUBELET_PATH.search(point):
         return
-    with contextlib.suppress(OSError), _opened_covered(point) as descriptor:
+    with (
+        contextlib.suppress(OSError),
+        _opened_covered(point) as top,
+        _opened_in(top, inner) as descriptor,
+    ):
         if spelled(os.fstat(descriptor).st_dev) in spared or os.listdir(descriptor):
             return
         flags = _flags_of(descriptor)
