@@ -1,5 +1,6 @@
-"""The directory of r1 is inside that of r0, and r1's server outlives its mount."""
+"""The directory of r1 is at or below that of r0, and r1's server outlives its mount."""
 
+import json
 import os
 import shlex
 
@@ -8,17 +9,35 @@ import pytest
 from tests.support.attached import force_detach, mount_point, own_mounts, refusal
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.immutable import make_removable
-from tests.support.pair import Pair
+from tests.support.pair import Pair, is_in_sync
 
 pytestmark = pytest.mark.slow
 PROGRAM = """#!/bin/sh
 here=$(dirname "$0")
 while test "$1" = stop -a -e "$here/slow"; do touch "$here/stops"; sleep 0.1; done
+test "$1" != stop -o ! -e "$here/fails"
 """
 
 
 def inner(node):
     return mount_point(node) / "wal"
+
+
+def inner_list(node):
+    return [f"mount:{inner(node)}", f"command:{shlex.quote(str(node.folder / 'server'))}"]
+
+
+def give_lists(node, of_r0, of_r1):
+    table = "[volumes.r0]\n"
+    text = node.config_text().replace(table, f"{table}start = {json.dumps(of_r0)}\n")
+    node.write_config(f"{text}start = {json.dumps(of_r1)}\n")
+
+
+def restart(node):
+    node.stop()
+    node.start()
+    for volume in ("r0", "r1"):
+        wait_for(lambda volume=volume: is_in_sync(node.volume(volume)), 60)
 
 
 def wait_state(node, volume, state):
@@ -41,15 +60,13 @@ def alpha():
             server = node.folder / "server"
             server.write_text(PROGRAM)
             server.chmod(0o755)
-            outer = f'[volumes.r0]\nstart = ["mount:{mount_point(node)}"]\n'
-            text = node.config_text().replace("[volumes.r0]\n", outer)
-            entries = f'"mount:{inner(node)}", "command:{shlex.quote(str(server))}"'
-            node.write_config(f"{text}start = [{entries}]\n")
+            give_lists(node, [f"mount:{mount_point(node)}"], inner_list(node))
         pair.start_in_sync()
         try:
             yield pair.alpha
         finally:
-            (pair.alpha.folder / "slow").unlink(missing_ok=True)
+            for trouble in ("slow", "fails"):
+                (pair.alpha.folder / trouble).unlink(missing_ok=True)
             for node in pair.nodes:
                 node.stop()
                 force_detach(node)
@@ -86,4 +103,25 @@ def test_start_of_the_daemon_leaves_the_inner_directory_protected(alpha):
 
 
 def test_outer_volume_is_not_mounted_under_the_server_of_the_inner_one(stripped):
-    assert "another volume's services" in refusal(stripped, "services", "start", "r0")["why"]
+    assert "services of r1" in refusal(stripped, "services", "start", "r0")["why"]
+
+
+def test_loss_of_an_operators_mount_leaves_the_inner_directory_protected(alpha):
+    give_lists(alpha, [], inner_list(alpha))
+    restart(alpha)
+    point = str(mount_point(alpha))
+    alpha.ctl_ok("mount", "r0", point, "--promote", "--mkfs", "ext4", "--allow-nonempty")
+    inner(alpha).mkdir()
+    run(alpha, "r1", inner(alpha))
+    (alpha.folder / "slow").touch()
+    alpha.ctl_ok("detach", "r0", "--force")
+    assert not os.access(inner(alpha), os.W_OK)
+
+
+def test_no_volume_takes_the_directory_of_a_server_that_has_not_stopped(alpha):
+    run(alpha, "r1", inner(alpha))
+    (alpha.folder / "fails").touch()
+    give_lists(alpha, [f"mount:{inner(alpha)}"], [])
+    restart(alpha)
+    alpha.promote("r0")
+    assert "services of r1" in refusal(alpha, "services", "start", "r0")["why"]

@@ -35,15 +35,15 @@ def follow_rename(run: Path, former: str, name: str) -> None:
             path_of(run, former).rename(path_of(run, name))
 
 
-def directories_of_others(run: Path, volume: str) -> list[str]:
-    """Return the mount points to which the services of other volumes may still write."""
-    found: list[str] = []
+def directories_of_others(run: Path, volume: str) -> dict[str, str]:
+    """Return the mount points to which other volumes' programs may write, with those volumes."""
+    found: dict[str, str] = {}
     own = record_path(run, volume)
     for path in set(own.parent.glob("[!.]*.json")) - {own}:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             fields = json.loads(path.read_bytes())
             if fields["boot_id"] == boot_id():
-                found += fields["directories"]
+                found |= dict.fromkeys(fields["directories"], path.stem)
     return found
 
 

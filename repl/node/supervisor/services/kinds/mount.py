@@ -35,7 +35,7 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
-from repl.node.supervisor.services.leftovers import directories_of_others
+from repl.node.supervisor.services.leftovers import directories_of_others, record_path
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
 
@@ -82,10 +82,12 @@ def _cover_of(site: Site, point: str) -> Mount | None:
     return next((each for each in covers if each not in _mounts_of(site)), None)
 
 
-def _used_by_others(site: Site, real: str) -> str:
-    """Return a mount point inside a directory to which another volume's programs may write."""
-    others = directories_of_others(site.run, site.leader or site.volume)
-    return next((each for each in others if os.path.realpath(each).startswith(f"{real}/")), "")
+def _other_user(site: Site, real: str) -> str:
+    """Return another volume whose programs may write to a mount point at or below this one."""
+    for directory, volume in directories_of_others(site.run, site.leader or site.volume).items():
+        if Path(os.path.realpath(directory)).is_relative_to(real):
+            return volume
+    return ""
 
 
 class MountService(AttachedService):
@@ -136,9 +138,11 @@ class MountService(AttachedService):
             require_no_volume_below(Host(), real, devices)
         except ReplError as error:
             return self._unavailable(error.why, error.advice)
-        if inner := _used_by_others(self._site, real):
-            why = f"a mount on {real} would get what another volume's services write to {inner}"
-            return self._unavailable(why, f"give that volume a directory outside {real}")
+        if other := _other_user(self._site, real):
+            why = f"the services of {other} have not stopped, and may still write in {directory}"
+            record = shlex.quote(str(record_path(self._site.run, other)))
+            advice = f"end their processes; if this error stays after that:  rm {record}"
+            return self._unavailable(why, advice)
         return None
 
     async def _find_lack(self, prelude: Prelude) -> Lack | None:
@@ -271,11 +275,11 @@ class MountService(AttachedService):
             await self._clear_attribute(unprotect)
 
     async def _clear_attribute(self, clear: Callable[[str], None]) -> None:
-        """Leave the attribute while it also guards the services of a volume further in."""
+        """Leave the attribute while it also guards the services of another volume."""
 
         def clear_unless_needed(directory: str) -> None:
             real = os.path.realpath(directory)
-            if not _used_by_others(self._site, real):
+            if not _other_user(self._site, real):
                 clear(real)
 
         await self._change_attribute(clear_unless_needed)
