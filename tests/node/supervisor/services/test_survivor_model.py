@@ -141,7 +141,7 @@ class World:
     def load(self):
         return self.left
 
-    def save(self, started):
+    def save(self, started, _directories):
         self.left = list(started)
 
     def open(self, duty):
