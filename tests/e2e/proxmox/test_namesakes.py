@@ -1,6 +1,7 @@
 """A task that is suspended or stalls while its disk is deleted, and another one gets the name."""
 
 import contextlib
+import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -330,3 +331,40 @@ def test_a_backups_section_does_not_hide_the_record_of_a_virtual_machine(site, a
     config = monday_section(disk, time_s=1800000000).replace("monday", "vzdump")
     site.place(guest, "alpha", config=config, kind="lxc")
     assert refusal(alpha.activate, disk, "vzdump").code == "NO_SUCH_SNAPSHOT"
+
+
+def replace_monday(site, disk):
+    """Put an operator's snapshot in the place of Proxmox's."""
+    ctl(site.nodes["alpha"], "snapshot", "delete", disk, "monday")
+    ctl(site.nodes["alpha"], "snapshot", "create", disk, "monday")
+
+
+def test_nor_does_the_unfinished_section_of_a_guest_with_a_lower_id(site, alpha):
+    other, guest = site.new_guest(), site.new_guest()
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", config=monday_section(disk))
+    alpha.on_disk("volume_snapshot", disk, "monday")
+    replace_monday(site, disk)
+    site.place(other, "alpha", config=monday_section(disk, "prepare", 1800000000))
+    site.place(guest, "alpha", config="parent: monday\n" + monday_section(disk, "delete"))
+    alpha.on_disk("volume_snapshot_delete", disk, "monday")
+    assert site.snapshots(disk) == ["monday"]
+
+
+def test_nor_does_a_section_that_appears_while_the_snapshot_is_taken(site, alpha, fifo):
+    other, guest = site.new_guest(), site.new_guest()
+    disk = alpha.alloc(guest)
+    site.place(guest, "alpha", config=monday_section(disk, "prepare"))
+    call = ("volume_snapshot", alpha.config, alpha.name, disk, "monday")
+    pause = {"pauses_before": "snapshot-create", "pauses_at": [str(fifo)]}
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(alpha.call, *call, **pause)
+        with paused_at(fifo) as news:
+            site.place(other, "alpha", config=monday_section(disk, "prepare", 1800000000))
+            json.dump(site.proxmox.guests, news)
+        task.result()
+    site.place(other, "alpha")
+    site.place(guest, "alpha", config=monday_section(disk))
+    replace_monday(site, disk)
+    error = refusal(alpha.on_disk, "volume_snapshot_rollback", disk, "monday")
+    assert error.code == "NO_SUCH_SNAPSHOT"

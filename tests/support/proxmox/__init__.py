@@ -100,7 +100,8 @@ class Storage:
             the result. Another task then calls this method for the disk, without a snapshot.
         overtakes_snapshot: that task calls it for the same snapshot instead.
         pauses_before: the end of a request's route, or a command of `replctl`.
-        pauses_at: the FIFOs to wait at, one before each of the first such requests.
+        pauses_at: the FIFOs to wait at, one before each of the first such requests. A line of JSON
+            in one replaces the guests that the task sees.
         times_out_after: the route whose answer is missed, because the storage's lock times out.
         then: the task's further steps. Each is a method with its arguments, or a FIFO to wait at.
             With "return", the function of Proxmox that has made the calls returns.

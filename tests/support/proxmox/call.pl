@@ -93,7 +93,9 @@ my @locked;
 sub pause_before ($action) {
     return if $action !~ /\Q$request->{pauses_before}\E\z/;
     my $fifo = shift $request->{pauses_at}->@* or return;
-    return take_step($fifo);
+    my $guests = take_step($fifo) or return;
+    %PVE::Cluster::GUESTS = decode_json(trusted($guests))->%*;
+    return;
 }
 
 # PVE::Storage calls these methods under the storage's lock, which it takes through the plugin.

@@ -34,7 +34,7 @@ use PVE::Storage::Custom::Repl::Files qw(
 use PVE::Storage::Custom::Repl::Guests qw(
     disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
     is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot may_be_used_on
-    snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of why_not_taken
+    snapshot_sections snapshot_times unsafe_source_of unsafe_writer_of users_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -1170,6 +1170,9 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $disk = current_or_open_disk($daemon, $storeid, $volname);
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
+
+    # Later, another guest may have begun a section with this name, which it will have to give up.
+    my $time_s = max(0, snapshot_times($disk, $name));
     refuse_shared_name($disk, $name);
     my @earlier_ids = ids_named($daemon, $volume, $name);
     my $left_id = left_by_backup($disk, $name, @earlier_ids);
@@ -1185,7 +1188,10 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     };
     my $undo = sub { delete_snapshot($daemon, $volume, $name, $id) };
     eval { $check->(); 1 } or undo_and_die($@, $undo);
-    record_new_snapshot($daemon, $disk, $name, $id, @earlier_ids);
+
+    # The snapshot is complete, so a missing record is no error.
+    my $new_id = await_new_snapshot($daemon, $volume, $name, $id, @earlier_ids);
+    record_snapshot($disk->{volid}, $name, $new_id ? ($new_id, $time_s) : ());
     return;
 }
 
@@ -1212,10 +1218,9 @@ sub left_by_backup ($disk, $name, @ids) {
     return @sections <= 1 && (any { $_ eq $recorded_id } @ids) ? $recorded_id : '';
 }
 
-# Release 0.5 tells no id, so then it is the one that this node has not listed before. The snapshot
-# is complete, so a missing record is no error.
-sub record_new_snapshot ($daemon, $disk, $name, $id, @earlier_ids) {
-    my $volume = volume_of($disk);
+# Return the snapshot's id, or ''. Release 0.5 tells none, so then it is the one that this node has
+# not listed before.
+sub await_new_snapshot ($daemon, $volume, $name, $id, @earlier_ids) {
     my %is_earlier = map { $_ => 1 } @earlier_ids;
     my $find = sub {
         my @listed = snapshots($daemon, $volume);
@@ -1225,9 +1230,7 @@ sub record_new_snapshot ($daemon, $disk, $name, $id, @earlier_ids) {
 
     # A replica that is catching up hears of it a moment later, and a backup reads it at once.
     my $await = sub { patiently($NEW_SNAPSHOT_WAIT_S, ['NO_SUCH_SNAPSHOT'], $find) };
-    my $new_id = unless_code([@UNSETTLED, 'NO_SUCH_SNAPSHOT'], $await) // $id;
-    return record_snapshot($disk->{volid}, $name) if !$new_id;
-    return record_snapshot($disk->{volid}, $name, $new_id, snapshot_time($disk, $name));
+    return unless_code([@UNSETTLED, 'NO_SUCH_SNAPSHOT'], $await) // $id;
 }
 
 # With cache=unsafe, only the daemon's sync brings the guest's flushed writes into the snapshot.
@@ -1340,11 +1343,11 @@ sub require_snapshot ($daemon, $disk, $name) {
 }
 
 # Return the id of Proxmox's snapshot, or '' if it is unknown. The plugin of release 0.5 keeps no
-# records. If that has reused the name, Proxmox has another time for it.
+# records. If that has reused the name, no guest has the recorded time for it.
 sub meant_id ($disk, $name) {
     my ($id, $recorded_s) = recorded_snapshot($disk->{volid}, $name) or return '';
-    my $configured_s = snapshot_time($disk, $name);
-    return $configured_s && $configured_s != $recorded_s ? '' : $id;
+    my @times_s = snapshot_times($disk, $name) or return $id;
+    return (any { $_ == $recorded_s } @times_s) ? $id : '';
 }
 
 sub newest_named ($volume, $name, @listed) {

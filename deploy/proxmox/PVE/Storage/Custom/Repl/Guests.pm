@@ -13,7 +13,7 @@ use PVE::Cluster;
 our @EXPORT_OK = qw(
     disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
     is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot lock_of may_be_used_on
-    qemu_pid_of snapshot_sections snapshot_time unsafe_source_of unsafe_writer_of users_of
+    qemu_pid_of snapshot_sections snapshot_times unsafe_source_of unsafe_writer_of users_of
     why_not_taken
 );
 
@@ -120,11 +120,9 @@ sub is_snapshot_with_ram ($disk, $snapname) {
     return any { /^vmstate:/m } snapshot_sections($disk, $snapname);
 }
 
-# Return the time in the configuration of a snapshot that has the disk, or 0. A backup comes last.
-sub snapshot_time ($disk, $snapname) {
-    my @sections = (sections_of_no_backup($disk, $snapname), snapshot_sections($disk, $snapname));
-    my ($time_s) = map { /^snaptime: *([0-9]+)/m } @sections;
-    return $time_s // 0;
+# Return the time of each guest's snapshot that has this name and the disk.
+sub snapshot_times ($disk, $snapname) {
+    return map { /^snaptime: *([0-9]+)/m } snapshot_sections($disk, $snapname);
 }
 
 sub is_unfinished_snapshot ($disk, $snapname) {
