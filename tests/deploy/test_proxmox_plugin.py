@@ -365,6 +365,24 @@ def test_a_backup_outwaits_a_daemon_that_shows_no_hold_yet(storage, template_dae
     assert storage.activate("vm-100-disk-0").name == "a"
 
 
+@pytest.fixture(params=["starting", "running"])
+def starting_daemon(request, template_daemon):
+    """A daemon that tells of beta's hold on guest 100's disk only after its first two answers."""
+    disk = {"name": "a", "id": "1", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}
+    unopened = (200, {"worker_state": request.param, "disk_state": "diskless"})
+    held = (200, {"holder": {"node": "beta", "number": 1}})
+    template_daemon.on("GET", "/v1/cluster/owned", (200, {"volumes": [disk]}))
+    template_daemon.on("GET", "/v1/volumes/a", unopened, unopened, held)
+    template_daemon.on("POST", "/v1/cluster/set", (200, {}))
+    return template_daemon
+
+
+def test_a_daemon_that_is_starting_hides_no_other_nodes_hold(storage, starting_daemon):
+    config = "scsi0: repl:vm-100-disk-0\n"
+    storage.proxmox.guests[101] = {"node": "beta", "type": "qemu", "config": config}
+    assert code_of(storage.make_base, "vm-100-disk-0") == "VOLUME_HELD"
+
+
 @pytest.fixture
 def unsynced_daemon(tmp_path):
     """A daemon that takes a snapshot of guest 100's disk, although its sync has not finished."""

@@ -971,10 +971,21 @@ sub refuse_lost ($disk, $source) {
 
 # Return this node's hold or undef, and then the holds of other nodes.
 sub holds ($daemon, $volume) {
-    my $status = $daemon->get("volumes/$volume");
+    my $read = sub { status_with_holds($daemon, $volume) };
+    my $status = patiently($SETTLE_WAIT_S, ['WORKER_SILENT'], $read);
     my @all = grep { defined } $status->@{qw(holder second_holder)};
     my $own = first { $_->{node} eq this_node() } @all;
     return ($own, grep { $_->{node} ne this_node() } @all);
+}
+
+# Until a daemon that starts has opened its replica, the status looks as if no node had a hold.
+sub status_with_holds ($daemon, $volume) {
+    my $status = $daemon->get("volumes/$volume");
+    my $state = $status->{worker_state} // '';
+    my $is_opening = $state eq 'starting' || ($state eq 'running' && !$status->{problem});
+    return $status if exists $status->{holder} || !$is_opening;
+    my $what = "repld cannot tell yet which node holds $volume.";
+    return fail('WORKER_SILENT', $what, 'it is opening its replica', "replctl status $volume");
 }
 
 # End the holds of other nodes, so that none of their writes lands any more. Die unless Proxmox's
