@@ -44,6 +44,11 @@ class Binding(NamedTuple):
         return cls(name, field, found_id, tuple(parts.split()))
 
 
+def meaning_part(part_id: str) -> str:
+    """Return the text of a binding to a part whose id is unique, so that no volume is named."""
+    return str(Binding("-", "-", "-", (part_id,)))
+
+
 def binding_of(name: str, reply: Mapping[str, Any]) -> Binding | None:
     """Return the volume that has given a status or a result; None if the reply does not tell."""
     status = reply["volume"] if isinstance(reply.get("volume"), dict) else reply

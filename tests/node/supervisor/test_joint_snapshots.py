@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from repl.api.binding import Binding
 from repl.api.commands import SnapshotCreate
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.snapshots import joint
@@ -41,7 +42,7 @@ class Primaries:
                 if stage is not Stage.CUT:
                     await meet(stage)
         self.snapshots.add(node)
-        return {}
+        return {"ids": {volume: f"id-of-{volume}" for volume in PARTS[node]}}
 
     async def _run_on(self, node, command):
         self._is_cut_off |= command.stage == self._cut_off_at
@@ -49,8 +50,9 @@ class Primaries:
             raise Refused("Cannot reach beta.", code="NODE_UNREACHABLE")
         return await self._parts[node].step(command)
 
-    async def _discard(self, node, _volume):
-        self.snapshots.remove(node)
+    async def _discard(self, node, volume, deletion):
+        if Binding.parse(deletion.meant).parts == (f"id-of-{volume}",):
+            self.snapshots.remove(node)
 
     async def take(self, parts=PARTS):
         return await joint.coordinate(parts, SnapshotCreate(name="s"), self._run_on, self._discard)

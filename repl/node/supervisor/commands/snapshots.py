@@ -15,7 +15,6 @@ from repl.api.commands import (
     JsonObject,
     RestoreBegin,
     SnapshotCreate,
-    SnapshotDelete,
     SnapshotList,
     SnapshotPart,
     SnapshotRollback,
@@ -45,7 +44,7 @@ async def create(call: Call, command: SnapshotCreate) -> JsonObject:
     # Every release can take a snapshot whose volumes have one primary.
     if len(parts) == 1 and all(name in call.volumes.workers for name in names):
         return await snapshots.create(call.name, command)
-    discard = partial(primary.run_at, call, command=SnapshotDelete(name=command.name))
+    discard = partial(primary.run_at, call)
     return await snapshots.create_on(parts, command, discard) | {"volumes": names}
 
 

@@ -17,16 +17,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from repl.api.commands import JsonObject, SnapshotCreate, SnapshotPart
+from repl.api.commands import JsonObject, SnapshotCreate, SnapshotDelete, SnapshotPart
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.snapshots.holder_freezes import LASTS_S, REPEAT_S, RunOn
-from repl.node.supervisor.snapshots.taking import Meet, Stage
+from repl.node.supervisor.snapshots.taking import Meet, Stage, deletion_of
 from repl.node.tasks import Tasks, set_within
 
-#: Takes a node's part, and returns the result of `SnapshotCreate`. Raises ReplError.
+#: Takes a node's part. Returns the result of `SnapshotCreate`, and each volume's id in `ids`.
 TakePart = Callable[[SnapshotPart, Meet], Awaitable[JsonObject]]
-#: Deletes the new snapshot of a volume on a node. Raises ReplError.
-Discard = Callable[[str, str], Awaitable[object]]
+#: Runs a deletion on a node, for a volume. Raises ReplError.
+Discard = Callable[[str, str, SnapshotDelete], Awaitable[object]]
 
 _NO_STAGE: Final = 0
 
@@ -68,7 +68,11 @@ async def coordinate(
                     raise outcome
     except ReplError:
         cancels = [run_on(node, request(cancels=True)) for node in begun]
-        deletions = [discard(node, volume) for node in results for volume in parts[node]]
+        deletions = [
+            discard(node, volume, deletion_of(command.name, snapshot_id))
+            for node, taken in results.items()
+            for volume, snapshot_id in taken["ids"].items()
+        ]
         await asyncio.gather(*cancels, *deletions, return_exceptions=True)
         raise
     finally:

@@ -14,7 +14,6 @@ from typing import Annotated, Final
 from repl.api.commands import (
     RestoreBegin,
     SnapshotCreate,
-    SnapshotDelete,
     SnapshotList,
     SnapshotPart,
     SnapshotRollback,
@@ -137,7 +136,8 @@ class NodeSnapshots:
         statuses = await asyncio.gather(*(each.worker.await_volume() for each in subjects))
         there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
         if not there:
-            return await self._take(subjects, command.name, _kind(command.for_backup))
+            taken = await self._take(subjects, command.name, _kind(command.for_backup))
+            return _result_of(command.name, taken)
         if here := [each["name"] for each in statuses if each["role"] == "primary"]:
             raise Refused(
                 "Cannot take one snapshot of these volumes.",
@@ -161,7 +161,8 @@ class NodeSnapshots:
 
     async def _on_peer_create(self, volume: str, command: SnapshotCreate) -> Message:
         kind = _kind(command.for_backup)
-        result = await self._take(self._subjects(volume, command), command.name, kind)
+        taken = await self._take(self._subjects(volume, command), command.name, kind)
+        result = _result_of(command.name, taken)
         return shortened({key: result[key] for key in ("id", "frozen", "doubt", "reason")})
 
     async def create_on(
@@ -180,7 +181,8 @@ class NodeSnapshots:
     async def _take_part(self, command: SnapshotPart, meet: Meet) -> Message:
         first, _, others = command.volumes.partition(",")
         subjects = self._subjects(first, SnapshotCreate(name=command.name, together=others))
-        return await self._take(subjects, command.name, _kind(command.for_backup), meet)
+        taken = await self._take(subjects, command.name, _kind(command.for_backup), meet)
+        return _result_of(command.name, taken) | {"ids": taken.ids}
 
     def _subjects(self, volume: str, command: SnapshotCreate) -> list[Subject]:
         what = f"Cannot take a snapshot of {volume}."
@@ -193,8 +195,8 @@ class NodeSnapshots:
 
     async def _take(
         self, subjects: list[Subject], name: str, kind: str, meet: Meet = taking.alone
-    ) -> Message:
-        """Take a snapshot on this node, and return the command's result. Raises ReplError.
+    ) -> Taken:
+        """Take a snapshot on this node. Raises ReplError.
 
         The work goes on if the caller leaves, so that `snapshot_after` still runs.
         """
@@ -218,14 +220,7 @@ class NodeSnapshots:
         for each in _names(subjects) if kind == OPERATOR else ():
             if failure := self._failures.get(each):
                 failure.retry_at_s = 0.0
-        return {
-            "name": name,
-            "id": taken.id,
-            "volumes": _names(subjects),
-            "frozen": taken.is_frozen,
-            "doubt": "; ".join(taken.doubts),
-            "reason": "; ".join(taken.remarks),
-        }
+        return taken
 
     def _on_after(self, settings: VolumeSettings, failure: str) -> None:
         self._failed_after.pop(settings.name, None)
@@ -341,10 +336,12 @@ class NodeSnapshots:
                         await self._take([subject], name, period)
         finally:
             listing = await worker.run(SnapshotList())
+            # Of two namesakes, the older one has expired. It is listed first.
+            ids = {each["name"]: each["id"] for each in reversed(listing["snapshots"])}
             for name in await self._expired(subject.settings, listing):
                 # One that is in use goes with the next.
-                with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
-                    await worker.run(SnapshotDelete(name=name))
+                with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT", "NO_SUCH_VOLUME"):
+                    await worker.run(taking.deletion_of(name, ids[name]))
 
     async def _expired(self, volume: VolumeSettings, listing: Message) -> list[str]:
         """Return the surplus snapshots that no grace of a reload covers."""
@@ -377,6 +374,19 @@ def volumes_of(volume: str, command: SnapshotCreate) -> list[str]:
     if len(names) > VOLUMES_MAX:
         raise UsageError(what, f"one snapshot has at most {VOLUMES_MAX} volumes", "name fewer")
     return names
+
+
+def _result_of(name: str, taken: Taken) -> Message:
+    """Return the result of `SnapshotCreate`."""
+    first_id, *other_ids = taken.ids.values()
+    return {
+        "name": name,
+        "id": "" if other_ids else first_id,
+        "volumes": list(taken.ids),
+        "frozen": taken.is_frozen,
+        "doubt": "; ".join(taken.doubts),
+        "reason": "; ".join(taken.remarks),
+    }
 
 
 def _require_filled(volume: VolumeSettings) -> None:

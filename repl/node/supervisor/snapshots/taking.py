@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from repl.api.binding import meaning_part
 from repl.api.commands import SnapshotDelete, SnapshotHold, SnapshotRelease
 from repl.api.status import holders_of
 from repl.config.settings import VolumeSettings
@@ -66,8 +67,8 @@ class Subject:
 class Taken:
     """A snapshot that exists."""
 
-    #: Empty for several volumes, because each has its own.
-    id: str
+    #: By volume.
+    ids: dict[str, str]
     #: Each volume has a filesystem, and all are known to have been frozen at the cut.
     is_frozen: bool
     #: Why a volume may lack unsynced writes. These are among the remarks too.
@@ -100,9 +101,9 @@ async def take(
             releases = (each.worker.run(SnapshotRelease(name=name)) for each in subjects)
             cutting = asyncio.gather(*releases, return_exceptions=True)
         results = await cutting
+        cuts = [(s, r) for s, r in zip(subjects, results, strict=True) if isinstance(r, dict)]
         if failures := [each for each in results if isinstance(each, BaseException)]:
-            taken = (s for s, r in zip(subjects, results, strict=True) if isinstance(r, dict))
-            deletions = (each.worker.run(SnapshotDelete(name=name)) for each in taken)
+            deletions = (each.worker.run(deletion_of(name, cut["id"])) for each, cut in cuts)
             await asyncio.gather(*deletions, return_exceptions=True)
             raise failures[0]
     doubts = []
@@ -110,11 +111,15 @@ async def take(
         if why := "; ".join(outcome.doubts):
             doubts.append(f"{each.settings.name}@{name} may be as after a crash: {why}")
             each.services.site.emit("SNAPSHOT_NOT_FROZEN", doubts[-1], name=name)
-    cuts = [each for each in results if isinstance(each, dict)]
-    reasons = [each["reason"] for each in cuts if each["reason"]]
-    snapshot_id = cuts[0].get("id", "") if len(cuts) == 1 else ""
+    reasons = [cut["reason"] for _, cut in cuts if cut["reason"]]
+    ids = {each.settings.name: cut["id"] for each, cut in cuts}
     is_frozen = all(each.is_proven for each in outcomes)
-    return Taken(snapshot_id, is_frozen, doubts, reasons + doubts + remarks)
+    return Taken(ids, is_frozen, doubts, reasons + doubts + remarks)
+
+
+def deletion_of(name: str, snapshot_id: str) -> SnapshotDelete:
+    """Return a deletion that is refused if the name has passed to another snapshot."""
+    return SnapshotDelete(name=name, meant=meaning_part(snapshot_id))
 
 
 def _waits_for_client(subject: Subject) -> bool:
