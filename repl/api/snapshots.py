@@ -92,6 +92,23 @@ def find_to_read(client: Client, volume: str, name: str, warn: Callable[[str], N
     return found
 
 
+def doubt_of_deletion(client: Client, volume: str, name: str) -> str:
+    """Return what a deletion here may leave under that name, or "".
+
+    Raises Refused if the name has passed on without this node knowing.
+    """
+    if not _is_cut_off(client, volume):
+        return ""
+    listing = client.run(SnapshotList(), volume)
+    node = listing["node"]
+    found = next((each for each in listing["snapshots"] if each["name"] == name), None)
+    if (of_primary := _listing_of_primary(client, volume, node)) is None:
+        return f"{node} reaches no primary. If a later snapshot has that name there, it stays."
+    # A name that is not listed here may still be that of a snapshot which the peer had earlier.
+    require_not_replaced(volume, found or {"name": name, "id": ""}, of_primary, "delete")
+    return ""
+
+
 def _is_cut_off(client: Client, volume: str) -> bool:
     """Return whether the replica may have missed a change of the snapshots."""
     with contextlib.suppress(ReplError):
@@ -111,13 +128,15 @@ def _listing_of_primary(client: Client, volume: str, asking: str) -> JsonObject 
     return None
 
 
-def require_not_replaced(volume: str, entry: Mapping[str, Any], of_primary: JsonObject) -> None:
+def require_not_replaced(
+    volume: str, entry: Mapping[str, Any], of_primary: JsonObject, verb: str = "read"
+) -> None:
     """Raise Refused if the primary's listing has another snapshot under an entry's name."""
     name = entry["name"]
     if any(each["name"] == name and each["id"] != entry["id"] for each in of_primary["snapshots"]):
         primary = of_primary["node"]
         raise Refused(
-            f"Cannot read {volume}@{name} here.",
+            f"Cannot {verb} {volume}@{name} here.",
             f"on the primary, {primary}, another snapshot has that name now",
             Step(f"run the command on {primary}", node=primary),
             code="SNAPSHOT_NOT_HELD",

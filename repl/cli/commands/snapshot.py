@@ -14,7 +14,13 @@ import click
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
 from repl.api.images import looks_temporary
-from repl.api.snapshots import doubt_of, export_description, find_snapshot, find_to_read
+from repl.api.snapshots import (
+    doubt_of,
+    doubt_of_deletion,
+    export_description,
+    find_snapshot,
+    find_to_read,
+)
 from repl.cli import parameters, previews
 from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.health.features.snapshots import describe_rollback, describe_space
@@ -278,7 +284,9 @@ def umount(session: Session, directory: str) -> None:
 @pass_session
 def delete(session: Session, volume: str, name: str) -> None:
     """Delete the snapshot NAME on all nodes. Its space is freed in the background."""
+    doubt = doubt_of_deletion(session.client, volume, name)
     reply = session.client.run(SnapshotDelete(name=name), volume)
+    reply["reason"] = f"{reply['reason']} {doubt}".strip()
     session.object(reply)
     session.say(f"Snapshot {name} of {volume} is deleted. {reply['reason']}".rstrip())
 

@@ -111,3 +111,16 @@ def test_a_deletion_names_a_follower_that_may_still_serve_the_snapshot():
         wait_for(lambda: len(roles.primary.volume("db")["replicas"]["in_sync"]) == 2)
         reason = ctl(roles.primary, "snapshot", "delete", "db", "again")["reason"]
         assert reason.startswith(f"{roles.follower.name} deletes it when")
+
+
+def test_the_earlier_snapshot_is_not_deleted_in_place_of_the_present_one(scene):
+    _primary, other, _earlier = scene
+    assert code_of(other, "snapshot", "delete", "db", "again") == "SNAPSHOT_NOT_HELD"
+    assert "again" in steps.holders(other, "db")
+
+
+def test_a_cut_off_replica_deletes_a_snapshot_and_doubts_only_without_a_primary():
+    with cut_off() as (primary, other, _earlier):
+        assert "later snapshot" not in ctl(other, "snapshot", "delete", "db", "once")["reason"]
+        primary.kill()
+        assert "later snapshot" in ctl(other, "snapshot", "delete", "db", "again")["reason"]
