@@ -304,6 +304,16 @@ def test_a_standby_is_led_to_a_source_that_was_undeleted_and_renamed(store, has_
     assert "shop far --line v2" in question.to_json()["next"]
 
 
+def test_a_standby_gets_the_last_backup_of_a_fork_that_a_renamed_copy_has_taken_along(store):
+    followed = standby.holding({}, back_up(store, "db", "v1").manifest)
+    last = back_up(store, "db", "v1", "b").manifest
+    descent.note_restored(store, "v2", last.id)
+    back_up(store, "db", "v2", "c")
+    record(store, fate("v2", "db", "drill"))
+    backup, question = standby.next_backup(reopened(store), followed, "far")
+    assert (backup.id, backup.volume, question.code) == (last.id, "db", "STANDBY_OTHER_LINE")
+
+
 def test_an_activation_supersedes_the_last_backup_of_a_renamed_source(store):
     followed = standby_of_renamed(store)
     back_up(store, "shop", "v1", "b")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import time
 from collections.abc import Collection
 
@@ -96,7 +97,7 @@ def next_backup(
     held_id = standby["backup"]
     words = store.backend.words
     if (taker := _under_new_name(store, source, standby["line"])) is not None:
-        return None, Refused(
+        return _last_of_taken_line(store, standby, taker.volume), Refused(
             f"{volume} does not follow the newest backup of {source}.",
             f"a volume that was undeleted or restored from {source} is now {taker.volume}, and "
             f"{choosing.describe(taker)}. That data may lack what {volume} holds",
@@ -159,6 +160,15 @@ def _under_new_name(store: Store, source: str, line: str) -> Manifest | None:
     entries = store.index()
     names &= {each.volume for each in entries if each.line == tag}
     return next(store.manifests_of(each.id for each in entries if each.volume in names), None)
+
+
+def _last_of_taken_line(store: Store, standby: StandbyStatus, name: str) -> Manifest | None:
+    """Return the backup that a standby is to hold while its line is listed under `name`."""
+    if twins.is_marked(store, standby["line"]):
+        return None
+    later = _later_single(store, name, standby)
+    # The line returns to the source's name if the source makes another backup.
+    return later and dataclasses.replace(later, volume=standby["source"])
 
 
 def _later_under_other_name(store: Store, backup: Manifest) -> Manifest | None:
