@@ -17,6 +17,7 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 from typing import Any, Final
 
 from repl.api import cluster_commands as commands
@@ -114,19 +115,19 @@ def _restored_in(listing: dict[str, Any]) -> list[str]:
     return [each for each in found if ID_PATTERN.fullmatch(each.removeprefix(SALVAGED_STEM))]
 
 
-def _last_overwrite(listing: dict[str, Any], held: str) -> str:
-    """Return the stem of the last undo snapshot that is known to follow a restore, or "".
+def _overwrites_since(listing: dict[str, Any], held: str) -> set[str]:
+    """Return the stems of the undo snapshots that may be later than the restore of a backup.
 
     A replica that has missed a restore fetches its undo snapshot, but gets no bookmark of its end.
     """
+    if listing.get("unwritten_since"):
+        return set()
     marks = list(listing["bookmarks"])
-    if listing.get("unwritten_since") or RESTORED_STEM + held not in marks:
-        return ""
-    later = marks[marks.index(RESTORED_STEM + held) :]
-    stems = [found[1] for each in later if (found := _UNDO_NAME.match(each))]
-    # A name that several bookmarks have is listed in the place of the first.
-    is_repeated = not set(listing.get("restored", ())) <= set(listing["bookmarks"].values())
-    return "" if not stems or (stems[-1] == _UNDO_STEM and is_repeated) else stems[-1]
+    earlier = marks[: marks.index(RESTORED_STEM + held)] if RESTORED_STEM + held in marks else []
+    # A snapshot that is still to be fetched has no bookmark.
+    newest_first = (each["name"] for each in reversed(listing["snapshots"]))
+    later = [*marks[len(earlier) :], *takewhile(lambda name: name not in earlier, newest_first)]
+    return {found[1] for each in later if (found := _UNDO_NAME.match(each))}
 
 
 class ClusterRestore:
@@ -321,22 +322,28 @@ class ClusterRestore:
         return held
 
     def _heed_overwrites(self, volume: VolumeRestore, line: str, held: str) -> None:
-        """Tell of a rollback since the restore. Raises Refused after a restore of unknown data."""
+        """Tell of what may have replaced the backup. Raises Refused after a later restore."""
         name = volume.name
         listing = self._client.run(SnapshotList(), name)
-        stem = _last_overwrite(listing, held)
-        if stem == _UNDO_STEM:
+        stems = _overwrites_since(listing, held)
+        # Without the bookmark, the undo snapshot may be that of this very restore.
+        is_marked = RESTORED_STEM + held in listing["bookmarks"]
+        if is_marked and _UNDO_STEM in stems:
             own_ids = [line, listing["volume_id"]]
             if not any(self.inventory.is_own(each, own_ids) for each in volume.candidates):
                 refusal = has_data(self._store, name)
                 refusal.why = "another restore onto it has begun since, and may have ended"
                 raise refusal
-        elif stem == _ROLLBACK_STEM and volume.backup is not None:
-            words = f"{self._store.backend.words} {volume.backup.id} --volume {name}"
-            volume.notes.append(
-                "it has had a rollback, which may have undone its restore. To replace its data "
-                f"with that backup, run on its primary:  replctl backup restore {words}"
-            )
+        if not stems or volume.backup is None:
+            return
+        doubt = "it may have got other data from a restore that this replica has not seen end"
+        if _ROLLBACK_STEM in stems:
+            doubt = "it has had a rollback, which may have undone its restore"
+        words = f"{self._store.backend.words} {volume.backup.id} --volume {name}"
+        volume.notes.append(
+            f"{doubt}. To replace its data with that backup, run on its primary:  "
+            f"replctl backup restore {words}"
+        )
 
     def _last_since(self, volume: VolumeRestore, line: str, recorded: str) -> str:
         """Return the recorded backup, or the last one that has replaced it. Raises Refused.

@@ -210,7 +210,8 @@ def test_a_run_tells_of_a_rollback_that_may_have_undone_the_restore(sites):
     assert later_id not in notes_of(far)
 
 
-def test_a_replica_that_has_missed_a_restore_does_not_report_the_rehearsed_backup(tmp_path):
+@pytest.mark.parametrize("also", ["nothing", "a repeated restore", "a rollback"])
+def test_a_replica_that_has_missed_a_restore_does_not_report_the_rehearsed_backup(tmp_path, also):
     other = str(tmp_path / "other")
     with cluster(tmp_path / "store", 2) as nodes:
         alpha, beta = nodes
@@ -220,11 +221,31 @@ def test_a_replica_that_has_missed_a_restore_does_not_report_the_rehearsed_backu
             steps.write(alpha, (0, MIB), volume="db")
             ctl(alpha, "backup", "create", "db", store)
             ctl(alpha, "delete", "db", "--confirm=db")
-        ctl(alpha, *RESTORE_ALL, "db")
+        first_id = ctl(alpha, *RESTORE_ALL, "db")["volumes"][0]["id"]
         wait_healthy(alpha, "db")
+        if also == "a repeated restore":
+            ctl(alpha, "backup", "restore", "far", first_id, "--volume=db", "--confirm=db")
         ctl(beta, "disconnect", "db")
         wait_listed(alpha, "db", lambda volume: not volume["in_sync"])
         done = ctl(alpha, "backup", "restore", other, "latest", "--volume=db", "--confirm=db")
+        if also == "a rollback":
+            steps.create(alpha, "later", "db")
+            done = ctl(alpha, "snapshot", "rollback", "db", "later", "--confirm=db")
         ctl(beta, "connect", "db")
         wait_for(lambda: "beta" in steps.holders(beta, "db").get(done["undo"], ()), DEADLINE_S)
         assert errors_of(beta, "far", "db") == {"db": "VOLUME_EXISTS"}
+
+
+def test_a_replica_that_was_built_after_a_rollback_tells_of_it(tmp_path):
+    with cluster(tmp_path / "store") as nodes:
+        alpha = nodes["alpha"]
+        create(alpha)
+        first_id = back_up(alpha)
+        later_id = back_up(alpha)
+        ctl(alpha, "delete", "db", "--confirm=db")
+        ctl(alpha, *RESTORE_ALL, first_id)
+        done = ctl(alpha, "backup", "restore", "far", later_id, "--volume=db", "--confirm=db")
+        ctl(alpha, "snapshot", "rollback", "db", done["undo"], "--confirm=db")
+        (free,) = {"beta", "gamma"} - set(wait_healthy(alpha, "db")["nodes"])
+        ctl(alpha, "move", "db", "--from=alpha", f"--to={free}")
+        assert f"{later_id} --volume db" in notes_of(nodes[free], "db")

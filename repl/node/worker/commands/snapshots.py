@@ -81,6 +81,9 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     unknown = {"used_bytes": None, "freed_bytes": None}
     marks = (each.snapshot for each in snapshots.index.bookmarks)
     named = sorted((each for each in marks if each.name), key=lambda each: each.rank)
+    # A name that several bookmarks have stands for the last, so it is listed in that one's place.
+    last_of_name = {each.name: each for each in named}
+    distinct = sorted(last_of_name.values(), key=lambda each: each.rank)
     return {
         "volume": call.served.name,
         "node": call.served.node,
@@ -89,7 +92,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         "snapshots": [
             each | sizes.get(int(each["id"], 16), unknown) for each in snapshots.listing()
         ],
-        "bookmarks": {each.name: f"{each.id:016x}" for each in named},
+        "bookmarks": {each.name: f"{each.id:016x}" for each in distinct},
         "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
         "deleted": [f"{each:016x}" for each in snapshots.deleted_ids()],
         "unwritten_since": unwritten_since,
