@@ -4,6 +4,10 @@ import contextlib
 
 import pytest
 
+from repl.api.binding import meaning_part
+from repl.api.client import DelegatedClient
+from repl.api.commands import SnapshotDelete
+from repl.messages.errors import ReplError
 from tests.e2e.cluster.test_wastebasket import create
 from tests.e2e.holder.scene import attaching_nodes
 from tests.e2e.snapshots import steps
@@ -124,3 +128,17 @@ def test_a_cut_off_replica_deletes_a_snapshot_and_doubts_only_without_a_primary(
         assert "later snapshot" not in ctl(other, "snapshot", "delete", "db", "once")["reason"]
         primary.kill()
         assert "later snapshot" in ctl(other, "snapshot", "delete", "db", "again")["reason"]
+
+
+def test_a_deletion_that_names_only_an_id_spares_a_namesake_on_another_node():
+    with running_nodes(3) as nodes:
+        volume = create(nodes["alpha"])
+        (third,) = (each for each in nodes if each.name not in volume["nodes"])
+        primary = nodes[volume["primary"]]
+        taken_id = steps.create(primary, "again", "db")["id"]
+        deletion = SnapshotDelete(name="again")
+        with pytest.raises(ReplError):
+            DelegatedClient(str(third.control), meaning_part("1" * 16)).run(deletion, "db")
+        assert "again" in steps.holders(primary, "db")
+        DelegatedClient(str(third.control), meaning_part(taken_id)).run(deletion, "db")
+        assert not steps.holders(primary, "db")
