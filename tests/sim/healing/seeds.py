@@ -343,18 +343,21 @@ def drill(scenario: Scenario) -> None:
     world, checker = scenario.world, scenario.digests
     choice = random.Random(f"digests drill {scenario.plan.seed}")
     nodes = list(world.replicas.values())
+    # A sector that becomes readable by itself releases no block that was condemned for it.
+    condemned = {at for node in nodes for at in blocks_in(node.core.coverage.condemned.ranges)}
+    lost = [place for node in nodes for place in disk_of(node).bad if block_of(place) in condemned]
     for node in nodes:
         stop_verify(scenario, node, ())
         work_of(node).place.failing.clear()
         disk_of(node).bad.clear()
         node.core.verification.state.sectors._error_times_s.clear()  # an hour passes
-    _come_to_rest(scenario)
+    _come_to_rest(scenario, lost)
     if any(work_of(node).mode == OLDER for node in nodes):
         run_order(scenario, nodes[:1], VerifyOrder())
         return
     # A verify notices the tables that are damaged, and replaces them.
     run_order(scenario, nodes[:1], VerifyOrder())
-    _wait(scenario, Rule.COVERED, lambda: _uncovered(nodes))
+    _wait(scenario, Rule.COVERED, lambda: _uncovered(nodes, lost))
     for node in nodes:
         rot(scenario, node, (4, choice.getrandbits(30)))
     for node in nodes:
@@ -372,7 +375,7 @@ def drill(scenario: Scenario) -> None:
             is_good_there = not all(each.in_range(block_of(place), BLOCK_BYTES) for each in others)
             if is_good_there and not flaw.is_exposed:
                 raise Violation(Rule.UNHEALED, f"the heal has left byte {place} of {node.name}")
-    _come_to_rest(scenario)
+    _come_to_rest(scenario, lost)
     for node in nodes:
         checker.check_digests(node)
     for client in scenario.clients:
@@ -388,9 +391,9 @@ def _check_listed(nodes: list[Node], results: Results) -> None:
                 raise Violation(Rule.MISSED_DIFFERENCE, text)
 
 
-def _uncovered(nodes: list[Node]) -> str:
-    """Name a block of the bitmaps that has no flaw on either node, and no digest."""
-    flawed = [place for node in nodes for place in disk_of(node).flaws]
+def _uncovered(nodes: list[Node], lost: list[int]) -> str:
+    """Name a block of the bitmaps without a digest that is neither lost nor flawed on a node."""
+    flawed = [*lost, *(place for node in nodes for place in disk_of(node).flaws)]
     for node in nodes:
         if work_of(node).has_gateway:
             # Here no partial write is rejected. One can replace the flaw, but releases no block.
@@ -405,13 +408,13 @@ def _uncovered(nodes: list[Node]) -> str:
     return ""
 
 
-def _come_to_rest(scenario: Scenario) -> None:
+def _come_to_rest(scenario: Scenario, lost: list[int]) -> None:
     """The clients stop. The results become equal and stay so, and nothing is left open."""
     nodes, reached = list(scenario.world.replicas.values()), scenario.digests.reached
     for client in scenario.clients:
         client.stop()
     if all(work_of(node).mode == KEEPS for node in nodes):
-        _wait(scenario, Rule.COVERED, lambda: _uncovered(nodes))
+        _wait(scenario, Rule.COVERED, lambda: _uncovered(nodes, lost))
     last = [-1, scenario.world.clock.now_s]
 
     def unrest() -> str:
