@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import subprocess
 
 import pytest
 
@@ -125,3 +126,39 @@ def test_no_volume_takes_the_directory_of_a_server_that_has_not_stopped(alpha):
     restart(alpha)
     alpha.promote("r0")
     assert "services of r1" in refusal(alpha, "services", "start", "r0")["why"]
+
+
+def test_no_attached_volume_takes_the_directory_of_a_server_that_has_not_stopped(alpha):
+    run(alpha, "r1", inner(alpha))
+    (alpha.folder / "fails").touch()
+    give_lists(alpha, [f"mount:{inner(alpha)}"], [])
+    restart(alpha)
+    alpha.promote("r0")
+    alpha.ctl_ok("services", "stop", "r0")
+    device = json.loads(alpha.ctl_ok("--json", "attach", "r0"))["device"]
+    subprocess.run(["mkfs.ext4", "-q", device], check=True)
+    assert "services of r1" in refusal(alpha, "services", "start", "r0")["why"]
+
+
+@pytest.fixture
+def outlived_outside(alpha):
+    """The server is r0's, and has outlived that mount."""
+    outer, server = f"mount:{mount_point(alpha)}", inner_list(alpha)[1]
+    give_lists(alpha, [outer, server], [f"mount:{inner(alpha)}"])
+    restart(alpha)
+    run(alpha, "r0", mount_point(alpha))
+    inner(alpha).mkdir()
+    (alpha.folder / "fails").touch()
+    alpha.ctl_ok("detach", "r0", "--force")
+    assert alpha.ctl("services", "stop", "r0").returncode != 0
+    return alpha
+
+
+def test_start_of_the_daemon_leaves_the_tree_of_the_outer_server_protected(outlived_outside):
+    restart(outlived_outside)
+    assert not os.access(inner(outlived_outside), os.W_OK)
+
+
+def test_inner_volume_is_not_mounted_under_the_server_of_the_outer_one(outlived_outside):
+    outlived_outside.promote("r1")
+    assert "services of r0" in refusal(outlived_outside, "services", "start", "r1")["why"]

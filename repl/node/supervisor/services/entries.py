@@ -35,6 +35,10 @@ def attached_among(services: Iterable[Service]) -> list[Service]:
     return [each for each in services if each.settings.kind in ("mount", "device")]
 
 
+def directories_among(services: Iterable[Service]) -> set[str]:
+    return {each.settings.words[0] for each in services if each.settings.kind == "mount"}
+
+
 def other_mounts_among(services: Iterable[Service]) -> list[OtherMountService]:
     return [each for each in services if isinstance(each, OtherMountService)]
 

@@ -11,6 +11,7 @@ import json
 import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from repl.config.services import ServiceSettings, parse_service
 from repl.node.logs import logger
@@ -35,16 +36,29 @@ def follow_rename(run: Path, former: str, name: str) -> None:
             path_of(run, former).rename(path_of(run, name))
 
 
-def directories_of_others(run: Path, volume: str) -> dict[str, str]:
-    """Return the mount points to which other volumes' programs may write, with those volumes."""
-    found: dict[str, str] = {}
+class Claim(NamedTuple):
+    """The mount points to which a volume's programs may write."""
+
+    volume: str
+    directories: list[str]
+    #: The names of all its services, if they have stopped and only their processes may be left.
+    lingering: list[str]
+
+
+def claims_of_others(run: Path, volume: str) -> list[Claim]:
     own = record_path(run, volume)
-    for path in set(own.parent.glob("[!.]*.json")) - {own}:
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            fields = json.loads(path.read_bytes())
-            if fields["boot_id"] == boot_id():
-                found |= dict.fromkeys(fields["directories"], path.stem)
-    return found
+    paths = sorted(set(own.parent.glob("[!.]*.json")) - {own})
+    return list(map(_read_claim, paths))
+
+
+def _read_claim(path: Path) -> Claim:
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        fields = json.loads(path.read_bytes())
+        if fields["boot_id"] == boot_id():
+            lingering = fields.get("lingering", [])
+            have_all_stopped = len(lingering) == len(fields["started"])
+            return Claim(path.stem, fields["directories"], lingering if have_all_stopped else [])
+    return Claim(path.stem, [], [])
 
 
 class Leftovers:
@@ -64,13 +78,27 @@ class Leftovers:
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
-    def save(self, started: Sequence[ServiceSettings], directories: Iterable[str] = ()) -> None:
+    def load_directories(self) -> set[str]:
+        return set(_read_claim(self._path).directories)
+
+    def save(
+        self,
+        started: Sequence[ServiceSettings],
+        directories: Iterable[str] = (),
+        lingering: Iterable[str] = (),
+    ) -> None:
         """Replace the record. A failure is only logged: it is no reason to stop a service.
 
         directories: the mount points to which they may write, also those that are bare by now.
+        lingering: the names of those whose stop has succeeded, and has left a process.
         """
         entries = [each.to_entry() for each in started]
-        fields = {"boot_id": boot_id(), "started": entries, "directories": sorted(directories)}
+        fields = {
+            "boot_id": boot_id(),
+            "started": entries,
+            "directories": sorted(directories),
+            "lingering": sorted(lingering),
+        }
         new = self._path.with_name(f".{self._path.name}")
         try:
             if not started:

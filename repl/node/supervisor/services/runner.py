@@ -39,6 +39,7 @@ from repl.node.supervisor.services.calls import (
 )
 from repl.node.supervisor.services.entries import (
     attached_among,
+    directories_among,
     make_service,
     mount_point_of,
     other_mounts_among,
@@ -105,6 +106,8 @@ class Runner:
         self._on_change = on_change
         self._was_disturbed = was_disturbed
         self._leftovers = Leftovers(site.run, site.volume)
+        #: The mount points in that record.
+        self._directories: set[str] = set()
         #: The services that may be running, in the order of their start. `_leftovers` lists them.
         self._started: dict[Service, State] = {}
         #: No start is tried until `_next_start`, the duty or a `retry` asks. `error` says why.
@@ -152,6 +155,9 @@ class Runner:
             service = known[0] if known else self._make(each)
             self._started[service] = State.UNKNOWN
             self._survivors.note_run(service)
+        if left:
+            self._directories = self._leftovers.load_directories()
+            self._save_leftovers()  # the record may be damaged, or of release 0.5
         if self.services or left:
             self._start_tasks()
 
@@ -669,7 +675,7 @@ class Runner:
 
     async def _stop_all(self) -> None:
         first_error, has_given_up = None, self._has_given_up
-        has_survivor = has_failed_stop = False
+        has_survivor, has_failed_stop = bool(self._survivors.abandoned), False
         self._next_stop.cancel()
         running = (each for each, state in self._started.items() if state is State.RUNNING)
         self.trial.note_started([each.settings for each in running])
@@ -765,11 +771,14 @@ class Runner:
         self._notify()
 
     def _save_leftovers(self) -> None:
-        left = (*self._started, *self._survivors.abandoned)
-        known = (each.settings for each in (*self.services, *left, *self._outlived))
-        directories = {each.words[0] for each in known if each.kind == "mount"}
-        has_program = any(map(is_program, left))
-        self._leftovers.save([each.settings for each in left], directories if has_program else ())
+        survivors = self._survivors
+        left = (*self._started, *survivors.abandoned)
+        mounted = directories_among(self._started)
+        bare = (self._directories | directories_among(self.services)) - mounted
+        remembered = survivors.remember(bare, self._in_doubt, left)
+        self._directories = mounted | remembered if any(map(is_program, left)) else set()
+        lingering = [each.name for each in survivors.lingering]
+        self._leftovers.save([each.settings for each in left], self._directories, lingering)
 
     # Watching.
 

@@ -57,6 +57,19 @@ class Survivors(Generic[E]):
         self._ran: set[E] = set()
         #: The survivors of which the last start has told the operator.
         self._told: list[E] = []
+        #: By a program's name: the mount points that were bare while it may have run.
+        self._directories: dict[str, set[str]] = {}
+
+    def remember(self, bare: set[str], in_doubt: Iterable[E], left: Iterable[E]) -> set[str]:
+        """Return the former mount points to which the programs that are left may still write.
+
+        A program keeps them until it has ended, even if a list without those mounts adopts it.
+        """
+        for entry in filter(is_program, (*in_doubt, *self.abandoned)):
+            self._directories.setdefault(entry.settings.name, set()).update(bare)
+        names = {each.settings.name for each in left}
+        self._directories = {k: v for k, v in self._directories.items() if k in names}
+        return set().union(*self._directories.values())
 
     def note_run(self, entry: E) -> None:
         self._ran.add(entry)

@@ -46,13 +46,16 @@ class Mount(Service):
         if world.is_mounted and world.alive and world.is_held_open and not self.must_force:
             raise self.failure("stop", "it is busy")
         world.unmount()
-        world.is_barred = self.is_outlived
+        world.is_barred = True
+        if not self.is_outlived:
+            await self.close()
 
     async def bar(self):
         self.world.is_barred = True
 
     async def close(self):
         self.world.is_barred = False
+        self.world.is_unguarded |= self.world.has_seen_survivor
 
     async def why_lost(self):
         return "" if self.world.is_mounted else "it is gone"
@@ -131,23 +134,30 @@ class World:
         self.is_held_open = self.random.random() < 0.5
         self.site = Site("db", "a", folder / "s", 3, "", bool, bool, lambda *_, **__: None, folder)
         self.start = list(map(parse_service, LISTS[0]))
-        self.is_mounted = self.has_started_bare = self.is_barred = False
+        self.is_mounted = self.has_started_bare = self.is_barred = self.is_unguarded = False
         self.troubles, self.alive, self.by_hand = set(), set(), set()
         #: The programs that have outlived a mount, and those of them that have got another.
         self.stale, self.overwriters = set(), set()
-        self.left, self.trace = [], [seed]
+        self.left, self.directories, self.trace = [], set(), [seed]
         self.open(Duty.RUN)
 
     def load(self):
         return self.left
 
-    def save(self, started, _directories):
-        self.left = list(started)
+    def load_directories(self):
+        return set(self.directories)
+
+    def save(self, started, directories, _lingering):
+        self.left, self.directories = list(started), set(directories)
 
     def open(self, duty):
         self.runner = ModelRunner(self)
         self.runner.open()
         self.runner.follow(duty)
+
+    @property
+    def has_seen_survivor(self):
+        return self.is_seen and bool(self.stale - self.by_hand)
 
     def unmount(self):
         self.is_mounted = False
@@ -267,6 +277,46 @@ def first_overwrite(folder):
 
 def test_no_program_starts_without_its_mount_or_gets_another(tmp_path):
     assert first_overwrite(tmp_path) is None
+
+
+def test_the_mount_point_stays_barred_while_a_survivor_is_seen(tmp_path):
+    async def play(seed):
+        return await World(seed, tmp_path).play()
+
+    worlds = (asyncio.run(play(seed)) for seed in range(SEEDS))
+    assert next((each.trace for each in worlds if each.is_unguarded), None) is None
+
+
+def test_record_keeps_a_dropped_directory_of_a_survivor_through_a_restart(tmp_path):
+    async def directories():
+        world = World(0, tmp_path)
+        await world.settle()
+        world.troubles = {("unit:a", "stop fails")}
+        await world.leave()
+        await world.settle()
+        world.start = world.start[1:]
+        for step in (world.crash, world.serve):
+            await step()
+            await world.settle()
+        return world.directories
+
+    assert asyncio.run(directories()) == {"/db"}
+
+
+def test_record_frees_a_mount_that_is_dropped_behind_adopted_programs(tmp_path):
+    async def directories():
+        world = World(0, tmp_path)
+        world.start.append(parse_service("mount:/wal"))
+        world.runner.change(world.start)
+        await world.settle()
+        await world.crash()
+        await world.settle()
+        world.is_held_open = False
+        world.runner.change(world.start[:-1])
+        await world.settle()
+        return world.directories
+
+    assert asyncio.run(directories()) == {"/db"}
 
 
 def test_the_model_finds_a_forgotten_program(tmp_path, monkeypatch):

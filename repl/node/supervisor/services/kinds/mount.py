@@ -12,6 +12,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -35,7 +36,8 @@ from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
-from repl.node.supervisor.services.leftovers import directories_of_others, record_path
+from repl.node.supervisor.services.kinds.offspring import Offspring
+from repl.node.supervisor.services.leftovers import Claim, claims_of_others, record_path
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
 
@@ -83,11 +85,26 @@ def _cover_of(site: Site, point: str) -> Mount | None:
 
 
 def _other_user(site: Site, real: str) -> str:
-    """Return another volume whose programs may write to a mount point at or below this one."""
-    for directory, volume in directories_of_others(site.run, site.leader or site.volume).items():
-        if Path(os.path.realpath(directory)).is_relative_to(real):
-            return volume
+    """Return another volume whose programs may write to this mount point, or below it. Blocks."""
+    for claim in claims_of_others(site.run, site.leader or site.volume):
+        is_affected = any(_overlaps(os.path.realpath(each), real) for each in claim.directories)
+        if is_affected and not _have_ended(site, claim):
+            return claim.volume
     return ""
+
+
+def _overlaps(theirs: str, ours: str) -> bool:
+    """Return whether ours covers their mount point, or is inside it while it is bare."""
+    if Path(theirs).is_relative_to(ours):
+        return True
+    return Path(ours).is_relative_to(theirs) and mounts.at(Host().mounts(), theirs) is None
+
+
+def _have_ended(site: Site, claim: Claim) -> bool:
+    """Look for the processes, because a volume that is deleted or stopped no longer does."""
+    theirs = replace(site, volume=claim.volume)
+    left = (Offspring(theirs, name).has_any() for name in claim.lingering)
+    return bool(claim.lingering) and not any(left)
 
 
 class MountService(AttachedService):
@@ -114,6 +131,8 @@ class MountService(AttachedService):
         await self._check_drivers()
         if self._site.attachment() is None:  # else the directory may be a frozen filesystem
             await self._inspect(self._find_obstacle)
+        elif not is_mounted(self._site):
+            await self._inspect(self._find_other_user)
 
     def _find_obstacle(self) -> ReplError | None:
         directory, quoted = self._directory, shlex.quote(self._directory)
@@ -138,7 +157,11 @@ class MountService(AttachedService):
             require_no_volume_below(Host(), real, devices)
         except ReplError as error:
             return self._unavailable(error.why, error.advice)
-        if other := _other_user(self._site, real):
+        return self._find_other_user()
+
+    def _find_other_user(self) -> ReplError | None:
+        directory = self._directory
+        if other := _other_user(self._site, os.path.realpath(directory)):
             why = f"the services of {other} have not stopped, and may still write in {directory}"
             record = shlex.quote(str(record_path(self._site.run, other)))
             advice = f"end their processes; if this error stays after that:  rm {record}"
