@@ -110,9 +110,21 @@ class Seen:
         healed = {node_id: self.healed.get(node_id, [])}
         return Seen(self.start, self.end, (node_id,), damaged=damaged, healed=healed)
 
-    def add(self, part: Seen) -> None:
-        """Add what the check of a part has shown."""
-        self.left += part.left
-        for mine, its in ((self.damaged, part.damaged), (self.healed, part.healed)):
-            for node_id, spans in its.items():
-                mine[node_id] = [*mine.get(node_id, ()), *spans]
+    def update(self, later: Seen) -> None:
+        """Take the differences and the damage that a later check has shown of this range."""
+        start, end = max(self.start, later.start), min(self.end, later.end)
+        if start >= end:
+            return
+        before = self.within((self.start, start - self.start))
+        inside = later.within((start, end - start))
+        behind = self.within((end, self.end - end))
+        if set(self.node_ids) <= set(later.node_ids):
+            self.left = before.left + inside.left + behind.left
+        for node_id in set(self.node_ids) & set(later.node_ids):
+            parts = (before, inside, behind)
+            self.damaged[node_id] = [span for it in parts for span in it.damaged.get(node_id, ())]
+
+    def add_healed(self, part: Seen) -> None:
+        """Add the blocks that the check of a part has healed."""
+        for node_id, spans in part.healed.items():
+            self.healed[node_id] = [*self.healed.get(node_id, ()), *spans]

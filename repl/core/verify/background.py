@@ -67,6 +67,11 @@ class Background:
             self._sweep.is_over = True
         self._pass = self.checks = self._sweep = None
 
+    def on_noted(self, seen: Seen) -> None:
+        """See `Sweep.on_noted`."""
+        if self._sweep is not None:
+            self._sweep.on_noted(seen)
+
     def _note_connections(self, checks: Pieces) -> None:
         connections = [(peer.node_id, peer.connection_number) for peer in checks.replicas.others]
         if connections != self._connections:

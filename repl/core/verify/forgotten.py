@@ -56,6 +56,11 @@ class Forgotten:
         if self._sweep is not None:
             self._sweep.is_over = True
 
+    def on_noted(self, seen: Seen) -> None:
+        """See `Sweep.on_noted`."""
+        if self._sweep is not None:
+            self._sweep.on_noted(seen)
+
     # `sweep.Listener`, where these methods are described.
 
     def on_compared(self, seen: Seen) -> None:

@@ -63,6 +63,7 @@ class PieceOutcome:
     """What the check of a piece has found and done."""
 
     #: False if it was interrupted. Only `is_declined`, `repaired_bytes` and `error` count then.
+    #: With an `error`, so does `seen`.
     is_complete: bool = False
     #: A node declined a request of the check, for example because it is changing its role.
     is_declined: bool = False
@@ -149,6 +150,8 @@ class Check:
         self._ordered: int | None = None
         #: Whether damage that the operator keeps gets new digests.
         self._has_accepted = False
+        #: Describes the last comparison.
+        self._last_seen: Callable[[], Seen | None] = lambda: None
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
     def _compare(self) -> None:
@@ -281,6 +284,7 @@ class Check:
             self._compare()  # the block is then listed, so that reads get it from the other replica
             return
         self.outcome.error = f"{node} cannot write at byte {self._offset}: {error}"
+        self.outcome.seen = self._last_seen()
         self._finish()
 
     def _finish(self) -> None:
@@ -322,6 +326,7 @@ class _Check(Check):
         self._beyond_doubt = beyond_doubt([here, there], proof.unequal)
         good = [proof.good_here, proof.good_there]
         self._kept_listed = self._still_listed([here, there], proof.unequal, good)
+        self._last_seen = partial(self._seen, proof)
         if self._peer is not None and self._aim.source_id == self._peer.node_id:
             self._limit_repair(there, proof.damaged_there, proof.unequal)
         elif self._aim.source_id:

@@ -72,7 +72,10 @@ class Listener(Protocol):
         """The cursor has passed this range."""
 
     def on_damage_seen(self, seen: Seen) -> None:
-        """A check has left damage in a piece that is still reserved, ahead of the cursor."""
+        """A check has left damage in a piece that is still reserved, ahead of the cursor.
+
+        `on_compared` repeats that damage, but not the blocks that this check has healed.
+        """
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         """So many bytes of the piece at `offset` were copied."""
@@ -163,6 +166,11 @@ class Sweep:
             self._replicas.ask_both(VerifyRequest(VerifyStep.SYNC), self._on_synced)
         else:
             self.advance()
+
+    def on_noted(self, seen: Seen) -> None:
+        """Take the result of another check, which the report of an older read must not undo."""
+        for chunk in self._chunks:
+            chunk.seen.update(seen)
 
     def _on_synced(self, here: VerifyResult, there: VerifyResult) -> None:
         self.is_over |= here.is_declined or there.is_declined
@@ -307,17 +315,20 @@ class Sweep:
             return
         if outcome.repaired_bytes:
             self._listener.on_repaired(offset, outcome.repaired_bytes)
+        seen = outcome.seen
+        # A partial write would hide this damage before the chunk's other pieces are checked.
+        # A repair visits ranges that are listed already.
+        if seen is not None and any(seen.damaged.values()) and not self._aim.source_id:
+            self._listener.on_damage_seen(seen)
+        elif seen is not None:
+            chunk.seen.add_healed(seen)
         if not outcome.is_complete:
             self.is_over = True
             if outcome.error:
                 self._listener.on_sweep_failed(outcome.error)
             return
-        assert outcome.seen is not None
-        # A partial write would hide this damage before the chunk's other pieces are checked.
-        # A heal has condemned what it cannot replace, and a repair visits only listed ranges.
-        if self._aim == Aim() and any(outcome.seen.damaged.values()):
-            self._listener.on_damage_seen(outcome.seen)
-        chunk.seen.add(outcome.seen)
+        assert seen is not None
+        chunk.seen.update(seen)
         self._checks -= 1
         # A heal mostly waits for syncs, so it earns no rest.
         self._end_work(chunk, self._volume.now if outcome.repaired_bytes else began_s)

@@ -55,6 +55,7 @@ class TrioCheck(Check):
         if not self._goes_on(*answers):
             return
         proof = judge_three(answers)
+        self._last_seen = partial(self._seen, proof)
         if self._kept is not None:
             self._limit_repair(answers[self._kept], proof.damaged[self._kept], proof.unequal)
         self._condemn(proof)

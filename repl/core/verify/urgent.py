@@ -182,6 +182,7 @@ class Urgent:
         checks = self._links.of_three
 
         def on_checked(outcome: PieceOutcome) -> None:
+            self._list_unwritten(outcome)
             if outcome.is_complete:
                 then(outcome)
             elif not outcome.error and volume.now < until_s:
@@ -272,6 +273,7 @@ class Urgent:
         pair = None if link is None else link.pair
 
         def on_checked(outcome: PieceOutcome) -> None:
+            self._list_unwritten(outcome)
             # The peer declines until it has stored a promotion. Ask again at the next tick.
             is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
             if is_interrupted and not outcome.error and volume.now < until_s:
@@ -310,6 +312,11 @@ class Urgent:
                 then(PieceOutcome())
 
         attempt()
+
+    def _list_unwritten(self, outcome: PieceOutcome) -> None:
+        """List the damage that a check has found before a write of its own has failed."""
+        if outcome.error and outcome.seen is not None and any(outcome.seen.damaged.values()):
+            self._on_seen(outcome.seen)
 
     def _has_missed(self, link: Link | None) -> bool:
         """Return whether a check need not wait for a peer, because an earlier check has.

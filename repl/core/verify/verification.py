@@ -576,6 +576,9 @@ class Verification(Feature):
 
     def _note(self, seen: Seen) -> None:
         """List what a check outside a run has found."""
+        for sweep in (self._sweep, self._background, self._forgotten):
+            if sweep is not None:
+                sweep.on_noted(seen)
         self._change(self.results.note(seen, self._volume.wall_clock_s, self._replica_count))
 
     def _source_ids(self) -> tuple[int, ...]:

@@ -103,6 +103,20 @@ def a_partial_write_behind_the_check_that_finds_a_loss_is_rejected(pair: Pair) -
 
 
 @case
+def a_verify_keeps_damage_listed_that_was_found_after_its_read(pair: Pair) -> None:
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    verification = pair.primary.core.verification
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=2.0):
+        pair.primary.command(actions.StartVerify(VerifyOrder()), lambda _verdict: None)
+        pair.scenario.run(1.0)
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.primary.turn(lambda: verification.urgent.fetch([(AT, BLOCK_BYTES)], lambda _fetched: None))
+    pair.until(lambda: verification.results.damaged)
+    pair.until(lambda: verification.results.running is None)
+    expect(verification.results.damaged, Rule.READ_DAMAGE, "the damage has left the list")
+
+
+@case
 def a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first(pair: Pair) -> None:
     # Only nodes that have exchanged their results take the next order at once.
     run_order(pair.scenario, [pair.primary], VerifyOrder())

@@ -72,7 +72,19 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-verify-lists-damage-only-at-its-cursor",
         "a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first",
-        Edit("Sweep._on_checked", "self._listener.on_damage_seen(outcome.seen)", "pass"),
+        Edit("Sweep._on_checked", "self._listener.on_damage_seen(seen)", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_three(
+        "a-heal-lists-damage-only-at-its-cursor",
+        "a_partial_write_behind_a_heal_spares_the_good_copy_on_the_absent_follower",
+        Edit("Sweep._on_checked", "not self._aim.source_id", "self._aim == Aim()"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-verify-reports-a-read-over-a-later-finding",
+        "a_verify_keeps_damage_listed_that_was_found_after_its_read",
+        Edit("Sweep.on_noted", "chunk.seen.update(seen)", "pass"),
         Rule.READ_DAMAGE,
     ),
     _bug(

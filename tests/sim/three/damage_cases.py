@@ -19,6 +19,7 @@ from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.model.verify_results import Results, RunState
 from repl.core.verify import checked_reads
+from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
@@ -26,7 +27,7 @@ from tests.sim.healing import seeds
 from tests.sim.healing.checker import blocks_in, disk_of
 from tests.sim.healing.read_cases import check_reads, read
 from tests.sim.healing.work import KEEPS
-from tests.sim.ledger import OpKind
+from tests.sim.ledger import Op, OpKind
 from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.scenario import Scenario
@@ -291,6 +292,24 @@ def an_exchange_keeps_the_list(three: Damaged) -> None:
 
 
 # The follower is away.
+
+
+@case
+def a_partial_write_behind_a_heal_spares_the_good_copy_on_the_absent_follower(
+    three: Damaged,
+) -> None:
+    three.lose_follower()
+    three.verify()
+    three.checker.plant(three.a, AT, 1)
+    three.checker.plant(three.b, AT, 2)
+    client = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(three.a)
+    write = Op(three.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    three.a.command(commands.StartVerify(VerifyOrder(heals=True)), lambda _verdict: None)
+    three.until(lambda: three.a.core.parts.writes.locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    client.submit(write)
+    three.until(lambda: write.ended is not None)
+    expect(not write.acked, Rule.READ_DAMAGE, "the write hides the damage of both members")
 
 
 @case
