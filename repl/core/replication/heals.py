@@ -47,7 +47,7 @@ class Heals:
         self._freezes = freezes
         #: `Verification` sets this before it lists any damage.
         self.healer: Healer | None = None
-        #: The listed and the condemned ranges at the last call of `has_new_damage`.
+        #: The listed and the condemned ranges at the last call of `take_news`.
         self._known: tuple[Differences, Differences] = ((), ())
 
     @property
@@ -60,19 +60,18 @@ class Heals:
         assert self.healer is not None
         return self.healer.judge((write.offset, write.length))
 
-    def has_new_damage(self, waiting: list[Write]) -> bool:
-        """Return whether damage has become known that outdates the verdict on a waiting write."""
-        coverage = self._volume.coverage
+    def take_news(self) -> bool:
+        """Return whether the known damage has changed since the last call, and any is left."""
         before = self._known
-        self._known = self._volume.listed, coverage.condemned.ranges
+        self._known = self._volume.listed, self._volume.coverage.condemned.ranges
         # A write may proceed after a heal that has left the damage. It must not repeat that heal.
-        if self._known == before or not any(self._known):
-            return False
-        return any(
-            self.judge(write) is Verdict.HEAL_FIRST
-            or coverage.marks_damage_in(write.offset, write.length)
-            for write in waiting
-        )
+        return self._known != before and any(self._known)
+
+    def meets_damage(self, write: Write) -> bool:
+        """Return whether known damage calls for a heal before a write, or for its sync."""
+        if self.judge(write) is Verdict.HEAL_FIRST:
+            return True
+        return self._volume.coverage.marks_damage_in(write.offset, write.length)
 
     def start(self, write: Write, request: HeldRequest, then: Callable[[Verdict], None]) -> None:
         """Heal the blocks that a write needs, and hold it as `request` meanwhile.

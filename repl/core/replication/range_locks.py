@@ -158,13 +158,13 @@ class RangeLocks:
             self.blocked.remove(reservation)
         elif reservation.epoch == self._epoch:
             self.ranges.remove(reservation.offset)
+        self._on_released()
         if reservation in self.overtaking:
             self.overtaking.remove(reservation)
             overtaken = self.overtaken
             self.overtaken = []
             for write in overtaken:
                 self._admit(write)
-        self._on_released()
         self.retry_blocked()
 
     def _grant(self, reservation: Reservation) -> None:

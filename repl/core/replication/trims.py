@@ -34,12 +34,15 @@ class Trims:
         freezes: Freezes,
         heals: Heals,
         admit: Callable[[Write], None],
+        judge: Callable[[Write], None],
     ) -> None:
         self._volume = volume
         self._locks = locks
         self._freezes = freezes
         self._heals = heals
         self._admit = admit
+        #: Continues a request that has been without its lock, so that a check may have passed.
+        self._judge = judge
         #: The trims that wait to learn where their range has holes.
         self.in_survey: dict[Op, Write] = {}
         self.pieces = Zeroings()
@@ -100,9 +103,10 @@ class Trims:
             self._admit(write)
         else:
             self.pieces.waiting.append(write)
-            self._admit_next_pieces()
+            self.admit_next_pieces()
 
-    def _admit_next_pieces(self) -> None:
+    def admit_next_pieces(self) -> None:
+        """Admit the pieces for which those in flight leave room."""
         while (piece := self.pieces.take()) is not None:
             self._admit(piece)
 
@@ -118,7 +122,7 @@ class Trims:
             self._continue(piece, rest)
         if self._should_suspend():
             self._suspend_waiting()
-        self._admit_next_pieces()
+        self.admit_next_pieces()
         return rest is None
 
     def _continue(self, piece: Write, rest: Write) -> None:
@@ -141,11 +145,7 @@ class Trims:
         while self.pieces.waiting:
             rest = self.pieces.waiting.pop()
             self._locks.ranges.remove(rest.offset)
-            self._freezes.hold_first(HeldRequest(rest.op, partial(self._resume, rest)))
-
-    def _resume(self, rest: Write) -> None:
-        if self._locks.lock(rest):
-            self.begin(rest)
+            self._freezes.hold_first(HeldRequest(rest.op, partial(self._judge, rest)))
 
     def abandon(self) -> list[Op]:
         """Drop all requests. Return those that waited for their next piece, and not for a disk."""

@@ -69,8 +69,8 @@ class ClientWrites:
         self._volume = volume
         self.freezes = Freezes(volume)
         self.heals = Heals(volume, self.freezes)
-        self.locks = RangeLocks(volume, self._begin, self._admit, self._judge_blocked_anew)
-        self.trims = Trims(volume, self.locks, self.freezes, self.heals, self._admit)
+        self.locks = RangeLocks(volume, self._begin, self._admit, self._judge_waiting_anew)
+        self.trims = Trims(volume, self.locks, self.freezes, self.heals, self._admit, self._judge)
         self.slots = IntentSlots(volume.intents)
         self.replies = Replies(volume)
         #: The writes that are admitted and not complete, except for those in the lane.
@@ -291,13 +291,38 @@ class ClientWrites:
             if self.locks.lock(write):
                 self._begin(write)
 
-    def _judge_blocked_anew(self) -> None:
-        """Resubmit the writes that wait for a lock, if a check has found damage in their way."""
-        if not self.heals.has_new_damage(self.locks.waiting_writes()):
+    def _judge(self, write: Write) -> None:
+        """Let a write that has no lock begin, unless damage is in its way."""
+        self._on_verdict(write, self.heals.judge(write))
+
+    def _judge_waiting_anew(self) -> None:
+        """Resubmit the writes that are not admitted, if a check has found damage in their way."""
+        if not self.heals.take_news():
             return
-        # All of them go back, so that they keep their order.
-        for write in reversed(self.locks.withdraw_writes()):
+        locks = self.locks
+        trims = self.trims
+        # These have their locks, but a check may have overtaken them.
+        queues = (locks.overtaken, self.slots.waiting, trims.pieces.waiting)
+        outdated = [
+            (queue, write)
+            for queue in queues
+            for write in queue
+            if self.heals.meets_damage(trims.pieces.with_rest(write))
+        ]
+        if not (outdated or any(map(self.heals.meets_damage, locks.waiting_writes()))):
+            return
+        withdrawn = []
+        for queue, write in outdated:
+            queue.remove(write)
+            locks.ranges.remove(write.offset)
+            withdrawn.append(trims.pieces.with_rest(write))
+            trims.pieces.end(write)
+        # All that wait for a lock go back too, so that they keep their order.
+        for write in reversed(withdrawn + locks.withdraw_writes()):
             self.freezes.hold_first(self._as_held(write))
+        if outdated:
+            self.on_slots_freed()
+            trims.admit_next_pieces()
         self.freezes.release_held()
 
     def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:

@@ -51,6 +51,16 @@ class Zeroings:
         self._running[piece.op] = cost_bytes, rest
         return piece
 
+    def with_rest(self, write: Write) -> Write:
+        """Return a piece together with the rest of its request. Any other write stays as it is."""
+        _cost, rest = self._running.get(write.op, (0, None))
+        if rest is None:
+            return write
+        length = rest.offset + rest.length - write.offset
+        whole = Write(write.op, write.kind, write.offset, length, rest.fua)
+        whole.needs_local_sync = True
+        return whole
+
     def end(self, piece: Write) -> Write | None:
         """Record that a zeroing has completed. If it was a piece, return its request's rest."""
         return self._running.pop(piece.op, (0, None))[1]

@@ -6,10 +6,13 @@ import random
 
 import pytest
 
+from repl.core.model.differences import Difference
 from repl.core.model.outbox import WriteKind
 from repl.core.model.snapshot_jobs import Save
 from repl.core.model.write import Write
 from repl.core.replication import zeroings
+from repl.core.replication.heals import Verdict
+from repl.core.replication.range_locks import Reservation
 from tests.core.pair_of_cores import BLOCK, SIZE, Node, data, established_pair
 
 PIECE = 16 * BLOCK
@@ -205,3 +208,71 @@ def test_pieces_are_bounded_and_cover_the_request(seed):
         assert piece.fua == (rest is None) and (rest is None or position % BLOCK == 0)
         queue.waiting += [rest] if rest else []
     assert position == whole.offset + whole.length and zeroings.joined(found) == parts
+
+
+def find_damage(beside: Beside, monkeypatch, offset: int) -> list[tuple[int, int]]:
+    """End a check that lists a block. Return the list of the spans that are judged from now on."""
+    state, writes = beside.alpha.volume.state, beside.alpha.volume.parts.writes
+    judged: list[tuple[int, int]] = []
+    monkeypatch.setattr(
+        writes.heals.healer, "judge", lambda span: judged.append(span) or Verdict.PROCEED
+    )
+    monkeypatch.setattr(
+        type(state.coverage),
+        "marks_damage_in",
+        # Only the first question meets damage, or else the request would sync for that reason.
+        lambda _self, start, length: len(judged) == 1 and start <= offset < start + length,
+    )
+    check = Reservation(SIZE - BLOCK, BLOCK, lambda: None)
+    writes.locks.reserve(check)
+    state.listed = (Difference(offset, offset + BLOCK, BLOCK),)
+    writes.locks.release(check)
+    return judged
+
+
+def suspend(beside: Beside) -> str:
+    """Freeze the volume after the first piece of a zeroing, and return that request."""
+    writes = beside.alpha.volume.parts.writes
+    zeroing = beside.alpha.write(0, PIECE + BLOCK, kind=ZERO)
+    beside.pair.run()
+    writes.freezes.freeze("test")
+    beside.saved_until(lambda: writes.drained)
+    return zeroing
+
+
+def test_the_rest_of_a_zeroing_is_judged_again_after_a_freeze(monkeypatch):
+    beside = Beside()
+    suspend(beside)
+    judged = find_damage(beside, monkeypatch, PIECE)
+    beside.alpha.volume.parts.writes.freezes.thaw("test")
+    assert judged == [(PIECE, BLOCK)]
+
+
+def test_a_rest_that_is_judged_again_still_syncs_the_earlier_pieces(monkeypatch):
+    beside = Beside()
+    writes = beside.alpha.volume.parts.writes
+    zeroing = suspend(beside)
+    check = Reservation(PIECE, BLOCK, lambda: None)
+    writes.locks.reserve(check)
+    writes.freezes.thaw("test")
+    judged = find_damage(beside, monkeypatch, PIECE)
+    writes.locks.release(check)
+    beside.saved_for(zeroing)
+    assert len(judged) == 2 and not any(beside.alpha.durable[:PIECE])
+
+
+@pytest.mark.parametrize("waits_for", ["its turn", "a slot"])
+def test_a_zeroing_that_has_its_lock_is_judged_again_as_a_whole(monkeypatch, waits_for):
+    beside = Beside()
+    alpha, span = beside.alpha, (SIZE // 2, 3 * PIECE)
+    if waits_for == "a slot":
+        alpha.volume.state.intents.limit = 1
+    first = alpha.write(0, PIECE if waits_for == "its turn" else BLOCK, kind=ZERO)
+    second = alpha.write(span[0], span[1], kind=ZERO)
+    writes = alpha.volume.parts.writes
+    assert writes.slots.waiting if waits_for == "a slot" else writes.trims.pieces.waiting
+    judged = find_damage(beside, monkeypatch, sum(span) - BLOCK)
+    assert judged == [span, span]
+    beside.saved_for(first, second)
+    assert not any(alpha.disk[span[0] : sum(span)])
+    beside.check()

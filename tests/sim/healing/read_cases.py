@@ -13,13 +13,15 @@ from unittest import mock
 
 from repl.core import actions
 from repl.core.model import condemned
+from repl.core.model.pins import Trust
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import checked_reads
+from tests.sim import node as nodes
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
-from tests.sim.healing.cases import AT, Pair, paired
+from tests.sim.healing.cases import AT, Pair, paired, write_without_secondary
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
 from tests.sim.ledger import Op, OpKind
 from tests.sim.node import Node
@@ -99,6 +101,26 @@ def a_partial_write_behind_the_check_that_finds_a_loss_is_rejected(pair: Pair) -
     pair.checker.plant(pair.primary, AT, 1)
     pair.checker.plant(pair.secondary, AT, 2)
     write = _write_a_part_during_a_check(pair)
+    expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
+@case
+def a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.checker.plant(pair.secondary, AT, 2)
+    core = pair.primary.core
+    core.state.intents.limit = 1
+    with mock.patch.object(type(core.state.intents), "has_free_slots", return_value=False):
+        (write,) = write_without_secondary(pair, [(AT + 1024, 512)])
+        with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+            pair.secondary.start()
+        # The resync cannot end before the check does.
+        pair.until(lambda: core.parts.writes.locks.overtaking)
+        pair.secondary.held.add("commits")
+        pair.until(lambda: core.verification.state.damaged)
+        pair.secondary.release()
+    pair.primary.turn(core.parts.writes.on_slots_freed)
+    pair.until(lambda: write.ended is not None)
     expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
 
 

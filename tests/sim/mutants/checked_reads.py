@@ -88,6 +88,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "an-overtaken-write-keeps-its-verdict",
+        "a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected",
+        Edit("ClientWrites._judge_waiting_anew", "self.slots.waiting, ", ""),
+        Rule.READ_DAMAGE,
+        Rule.PROMISE,
+    ),
+    _bug(
         "strict-lists-no-mismatch",
         "strict_lists_a_mismatch_without_a_peer",
         Edit("CheckedReads._revise", "self._lists_unhealed", "False"),
