@@ -613,6 +613,7 @@ class Verification(Feature):
         self._change(advanced.stop_on_new_damage(self.results, now_s))
 
     def on_damage_seen(self, seen: Seen) -> None:
+        self._forgotten.on_noted(seen)
         revised = self.results.record(seen, 0, self._volume.wall_clock_s, self._replica_count)
         if revised != self.results:
             self._change(replace(revised, revision=revised.revision + 1))

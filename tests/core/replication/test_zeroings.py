@@ -258,7 +258,8 @@ def test_a_rest_that_is_judged_again_still_syncs_the_earlier_pieces(monkeypatch)
     judged = find_damage(beside, monkeypatch, PIECE)
     writes.locks.release(check)
     beside.saved_for(zeroing)
-    assert len(judged) == 2 and not any(beside.alpha.durable[:PIECE])
+    assert len(judged) == 2
+    assert beside.alpha.durable == beside.alpha.disk
 
 
 @pytest.mark.parametrize("waits_for", ["its turn", "a slot"])
