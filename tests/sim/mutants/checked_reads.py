@@ -90,9 +90,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "an-overtaken-write-keeps-its-verdict",
         "a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected",
-        Edit("ClientWrites._judge_waiting_anew", "self.slots.waiting, ", ""),
+        Edit("ClientWrites._judge_waiting_anew", "locks.overtaken, ", ""),
         Rule.READ_DAMAGE,
-        Rule.PROMISE,
     ),
     _bug(
         "strict-lists-no-mismatch",
