@@ -419,6 +419,17 @@ def test_a_snapshot_needs_no_sync_if_its_guest_flushes_or_is_stopped(storage, ca
     snapshot_with(storage, cache, is_active)
 
 
+@pytest.mark.usefixtures("unsynced_daemon")
+def test_a_snapshot_is_refused_if_it_has_seen_the_time_of_another_guests(storage):
+    """The other guest gives up its section at once, so no guest would have the recorded time."""
+    section = "[monday]\nscsi0: repl:vm-100-disk-0\nsnapstate: prepare\nsnaptime: {}\n"
+    guest = {"node": "alpha", "type": "qemu"}
+    storage.proxmox.guests[100] = guest | {"config": section.format(1700000000)}
+    storage.proxmox.guests[101] = guest | {"config": "", "first_config": section.format(1700000001)}
+    call = ("volume_snapshot", "vm-100-disk-0", "monday")
+    assert code_of(storage.on_disk, *call) == "SNAPSHOT_EXISTS"
+
+
 def space_with(storage, **node):
     """Return the total, available and used bytes of a pair of such nodes, with a disk of 300."""
     disk = {"name": "a", "owner": "proxmox/repl/vm-100-disk-0", "size_bytes": 300}

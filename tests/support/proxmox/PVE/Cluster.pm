@@ -5,7 +5,8 @@ use 5.036;
 
 our $HAS_QUORUM;
 # By guest id: its `node`, its `type`, its `lock` if it has one, and the text of its `config`.
-# A virtual machine that runs may have the `pid` of its QEMU.
+# A virtual machine that runs may have the `pid` of its QEMU. A guest whose configuration
+# is about to change has a `first_config`, which only the first read gets.
 our %GUESTS;
 
 # As in Proxmox, the list of guests is a cache that only an update fills.
@@ -28,7 +29,8 @@ sub get_config ($path) {
     my ($node, $folder, $id) = $path =~ m{\Anodes/([^/]+)/([^/]+)/([0-9]+)\.conf\z} or return;
     my $guest = $GUESTS{$id};
     my $own_folder = $guest->{type} eq 'lxc' ? 'lxc' : 'qemu-server';
-    return $guest->{node} eq $node && $folder eq $own_folder ? $guest->{config} : undef;
+    return if $guest->{node} ne $node || $folder ne $own_folder;
+    return delete $guest->{first_config} // $guest->{config};
 }
 
 sub get_guest_config_property ($property, $guest) {

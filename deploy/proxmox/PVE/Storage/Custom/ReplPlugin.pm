@@ -32,9 +32,9 @@ use PVE::Storage::Custom::Repl::Files qw(
     replace_link targets_of_tasks task_link with_lock_of
 );
 use PVE::Storage::Custom::Repl::Guests qw(
-    disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
-    is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot may_be_used_on
-    snapshot_sections snapshot_times unsafe_source_of unsafe_writer_of users_of why_not_taken
+    are_shared disks_used_by guests_snapshots is_configured is_hibernating is_kept_snapshot
+    is_migrating is_parent_snapshot is_snapshot_with_ram is_unfinished_snapshot may_be_used_on
+    snapshot_sections times_of unsafe_source_of unsafe_writer_of users_of why_not_taken
 );
 use PVE::Storage::Custom::Repl::Mounts qw(
     expect_mount require_replayed_journal with_device_to_mount
@@ -1182,9 +1182,10 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
     my $volume = volume_of($disk);
     my $name = snapshot_name($snapname);
 
-    # Later, another guest may have begun a section with this name, which it will have to give up.
-    my $time_s = max(0, snapshot_times($disk, $name));
-    refuse_shared_name($disk, $name);
+    # Another guest can begin a section with this name at any time, and give it up again.
+    my @begun = guests_snapshots($disk, $name);
+    refuse_shared_name($disk, $name) if are_shared(@begun);
+    my $time_s = max(0, times_of(@begun));
     my @earlier_ids = ids_named($daemon, $volume, $name);
     my $left_id = left_by_backup($disk, $name, @earlier_ids);
     remove_snapshot($daemon, $volume, $name, $left_id) if $left_id;
@@ -1208,7 +1209,6 @@ sub volume_snapshot ($class, $scfg, $storeid, $volname, $snapname, @) {
 
 # If the other guest's snapshot has been lost, the new one would pass for it.
 sub refuse_shared_name ($disk, $name) {
-    return if !is_shared_snapshot($disk, $name);
     my $what = "Another guest has a snapshot $name of $disk->{volname}.";
     return fail('SNAPSHOT_EXISTS', $what, '', 'choose another name');
 }
@@ -1337,7 +1337,8 @@ sub require_snapshot ($daemon, $disk, $name) {
     my @listed = snapshots($daemon, $volume);
     my $id = meant_id($disk, $name);
     my $next = "replctl snapshot list $volume";
-    if ((!$id || is_shared_snapshot($disk, $name)) && is_unfinished_snapshot($disk, $name)) {
+    my $is_shared = are_shared(guests_snapshots($disk, $name));
+    if ((!$id || $is_shared) && is_unfinished_snapshot($disk, $name)) {
         my $what = "Proxmox has an unfinished snapshot $name of $disk->{volname}.";
         my $why = 'its task may not have reached this disk';
         fail('NO_SUCH_SNAPSHOT', $what, $why, 'delete that snapshot in Proxmox');
@@ -1357,7 +1358,7 @@ sub require_snapshot ($daemon, $disk, $name) {
 # records. If that has reused the name, no guest has the recorded time for it.
 sub meant_id ($disk, $name) {
     my ($id, $recorded_s) = recorded_snapshot($disk->{volid}, $name) or return '';
-    my @times_s = snapshot_times($disk, $name) or return $id;
+    my @times_s = times_of(guests_snapshots($disk, $name)) or return $id;
     return (any { $_ == $recorded_s } @times_s) ? $id : '';
 }
 

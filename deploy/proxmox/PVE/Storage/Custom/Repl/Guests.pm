@@ -11,9 +11,9 @@ use List::Util qw(any first);
 use PVE::Cluster;
 
 our @EXPORT_OK = qw(
-    disks_used_by is_configured is_hibernating is_kept_snapshot is_migrating is_parent_snapshot
-    is_shared_snapshot is_snapshot_with_ram is_unfinished_snapshot lock_of may_be_used_on
-    qemu_pid_of snapshot_sections snapshot_times unsafe_source_of unsafe_writer_of users_of
+    are_shared disks_used_by guests_snapshots is_configured is_hibernating is_kept_snapshot
+    is_migrating is_parent_snapshot is_snapshot_with_ram is_unfinished_snapshot lock_of
+    may_be_used_on qemu_pid_of snapshot_sections times_of unsafe_source_of unsafe_writer_of users_of
     why_not_taken
 );
 
@@ -120,9 +120,8 @@ sub is_snapshot_with_ram ($disk, $snapname) {
     return any { /^vmstate:/m } snapshot_sections($disk, $snapname);
 }
 
-# Return the time of each guest's snapshot that has this name and the disk.
-sub snapshot_times ($disk, $snapname) {
-    return map { /^snaptime: *([0-9]+)/m } snapshot_sections($disk, $snapname);
+sub times_of (@snapshots) {
+    return map { $_->{section} =~ /^snaptime: *([0-9]+)/m } @snapshots;
 }
 
 sub is_unfinished_snapshot ($disk, $snapname) {
@@ -138,25 +137,32 @@ sub is_parent_snapshot ($disk, $snapname) {
 # Return whether a guest has the snapshot, and is not deleting it. A task that is unfinished counts
 # only if it has reached the disk, and so has put its time into the record.
 sub is_kept_snapshot ($disk, $snapname, $recorded_s) {
-    my @kept = grep { !/^snapstate: *delete/m } sections_of_no_backup($disk, $snapname);
+    my @snapshots = grep { !$_->{is_backup} } guests_snapshots($disk, $snapname);
+    my @kept = grep { !/^snapstate: *delete/m } map { $_->{section} } @snapshots;
     return any { !/^snapstate:/m || /^snaptime: *\Q$recorded_s\E\s*$/m } @kept;
 }
 
-# Return whether several guests have this name for a snapshot of the disk, and not only for backups.
-sub is_shared_snapshot ($disk, $snapname) {
-    return snapshot_sections($disk, $snapname) > 1 && sections_of_no_backup($disk, $snapname) > 0;
+# Return whether several guests have these snapshots, and not only for backups.
+sub are_shared (@snapshots) {
+    return @snapshots > 1 && any { !$_->{is_backup} } @snapshots;
 }
 
+# Return the `section` of each guest's snapshot that has this name and the disk, and `is_backup`.
 # The section of a container's backup is no evidence, because it also has the disks that the backup
 # leaves out. Proxmox reserves that name only for containers.
-sub sections_of_no_backup ($disk, $snapname) {
-    my @guests = grep { $snapname ne 'vzdump' || $_->{type} ne 'lxc' } guests();
-    return map { sections_named(config_of($_) // '', $disk, $snapname) } @guests;
+sub guests_snapshots ($disk, $snapname) {
+    my @snapshots;
+    for my $guest (guests()) {
+        my $is_backup = $snapname eq 'vzdump' && $guest->{type} eq 'lxc';
+        my @sections = sections_named(config_of($guest) // '', $disk, $snapname);
+        push @snapshots, map { +{ section => $_, is_backup => $is_backup } } @sections;
+    }
+    return @snapshots;
 }
 
 # Proxmox writes a snapshot's section before it has the disks' snapshots taken.
 sub snapshot_sections ($disk, $snapname) {
-    return map { sections_named($_, $disk, $snapname) } configs();
+    return map { $_->{section} } guests_snapshots($disk, $snapname);
 }
 
 sub sections_named ($config, $disk, $snapname) {
