@@ -466,3 +466,35 @@ def test_a_daemon_of_release_0_4_is_named_as_too_old():
         nodes.start()
         storage = Storage("alpha", alpha.control)
         assert refusal(storage.on_storage, "activate_storage", {}).code == "DAEMON_TOO_OLD"
+
+
+@pytest.fixture
+def without_backing(site, alpha):
+    """Return a function that starts a guest on a node, and then takes alpha's replica away."""
+
+    @contextlib.contextmanager
+    def run_guest_on(node):
+        guest = site.new_guest(node)
+        disk = alpha.alloc(guest)
+        site.place(guest, node, config=f"scsi0: repl:{disk}\n")
+        daemon = site.nodes["alpha"]
+        wait_healthy(daemon, disk)
+        with opened(site.storage(node).activate(disk)):
+            daemon.kill()
+            (backing,) = daemon.backings.glob(f"{disk}.*")
+            backing.unlink()
+            daemon.start()
+            site.nodes["beta"].wait_primary(disk)
+            yield guest, disk
+
+    return run_guest_on
+
+
+def test_a_replica_that_cannot_be_opened_hides_no_other_nodes_hold(alpha, without_backing):
+    with without_backing("beta") as (_, disk):
+        assert refusal(alpha.make_base, disk).code == "VOLUME_HELD"
+
+
+def test_nor_does_it_hide_the_hold_of_its_own_node(alpha, without_backing):
+    with without_backing("alpha") as (guest, _):
+        alpha.alloc(guest, name=f"vm-{guest}-state-monday")

@@ -1,7 +1,8 @@
 """The holds in a volume's status, which programs read before they attach, release or take over.
 
 A hold is a mark of the generation. A replica that is behind keeps the marks of its old generation
-until its resync ends, and a follower stores a new one only after the command has returned.
+until its resync ends, and a follower stores a new one only after the command has returned. A
+replica that is stopped or cannot be opened has none.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 from typing import Final
 
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.status import is_connected, is_in_sync
+from repl.api.status import is_connected, is_in_sync, problem_code
 from repl.messages.errors import ReplError
 from repl.node.supervisor.remote.remote_nodes import RemoteNodes
 
@@ -28,14 +29,18 @@ async def with_present_holds(
     is_member_of_pair = is_in_sync(volume) and not volume.get("replicas")
     if volume["role"] == "primary" or is_member_of_pair:
         return volume
-    primary = _primary_of(volume) or recent_primary
-    if not primary:
-        return volume
-    try:
-        theirs = await remote.volume(primary, volume["name"], PRIMARY_TIMEOUT_S)
-    except ReplError:
-        return volume
-    return _with_holds_of(volume, theirs)
+
+    async def status_on(node: str) -> VolumeStatus:
+        try:
+            return await remote.volume(node, volume["name"], PRIMARY_TIMEOUT_S)
+        except ReplError:
+            return volume
+
+    nodes = _possible_primaries(volume, recent_primary)
+    for theirs in await asyncio.gather(*map(status_on, nodes)):
+        if theirs["role"] == "primary":
+            return _with_holds_of(volume, theirs)
+    return volume
 
 
 async def node_with_present_holds(status: NodeStatus, remote: RemoteNodes) -> NodeStatus:
@@ -63,6 +68,14 @@ async def node_with_present_holds(status: NodeStatus, remote: RemoteNodes) -> No
         theirs = answers.get(primaries.get(name, ""), {}).get(name)
         volumes.append(volume if theirs is None else _with_holds_of(volume, theirs))
     return status | {"volumes": volumes}
+
+
+def _possible_primaries(volume: VolumeStatus, recent_primary: str) -> list[str]:
+    if primary := _primary_of(volume) or recent_primary:
+        return [primary]
+    # A replica that stays closed knows neither a hold nor the primary.
+    stays_closed = "holder" not in volume and problem_code(volume) not in ("", "WORKER_SILENT")
+    return [peer["name"] for peer in volume["peers"]] if stays_closed else []
 
 
 def _primary_of(volume: VolumeStatus) -> str:
