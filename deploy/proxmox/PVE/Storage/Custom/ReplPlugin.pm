@@ -1341,7 +1341,8 @@ sub require_snapshot ($daemon, $disk, $name) {
     if ((!$id || $is_shared) && is_unfinished_snapshot($disk, $name)) {
         my $what = "Proxmox has an unfinished snapshot $name of $disk->{volname}.";
         my $why = 'its task may not have reached this disk';
-        fail('NO_SUCH_SNAPSHOT', $what, $why, 'delete that snapshot in Proxmox');
+        my $advice = 'delete it in Proxmox, from the guest whose configuration has `snapstate`';
+        fail('NO_SUCH_SNAPSHOT', $what, $why, $advice);
     }
     if (my $renamed = first { $_->{id} eq $id && $_->{name} ne $name } @listed) {
         my $what = "Proxmox's snapshot $name is called $volume\@$renamed->{name} now.";
