@@ -346,6 +346,7 @@ class Run:
             self._refuse_gaps(fields)
             progress = stack.enter_context(self._telling())
             sources = stack.enter_context(snapshots_of(self.client, readers, fields, self.warn))
+            self._refuse_changed_lists(readers, fields)
             # A rollback may have come just before the snapshot, so only a later look counts.
             if self.others and every_s:
                 self._refuse_misfits(readers)
@@ -392,6 +393,20 @@ class Run:
                         "repeat the command on a node that reaches etcd",
                         code="CATALOGUE_UNAVAILABLE",
                     )
+
+    def _refuse_changed_lists(
+        self, readers: Mapping[str, Client], fields: Mapping[str, Mapping[str, Any]]
+    ) -> None:
+        """Refuse a snapshot that other services may have written, perhaps with further volumes."""
+        for name, reader in readers.items():
+            before, after = fields[name], carried.of_volume(reader, name)
+            if before.get("settings", {}).get("start") != after.get("settings", {}).get("start"):
+                raise Refused(
+                    f"{name} is not backed up.",
+                    "its `start` list has changed while the snapshot was taken",
+                    "repeat the command",
+                    code="VOLUME_BUSY",
+                )
 
     def _refuse_misfits(self, readers: Mapping[str, Client]) -> None:
         for name, reader in readers.items():
