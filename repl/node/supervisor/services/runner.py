@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from itertools import takewhile
 from typing import Any, Final
 
 from repl.cluster.catalogue.model.groups import KEPT
@@ -52,7 +53,13 @@ from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.states import Duty, State, StopReason
-from repl.node.supervisor.services.survivors import Presence, Survivors, is_program, without_data
+from repl.node.supervisor.services.survivors import (
+    Presence,
+    Survivors,
+    is_program,
+    of_former_list,
+    without_data,
+)
 from repl.node.supervisor.services.trial import Trial
 from repl.system.background import spawn
 
@@ -286,7 +293,12 @@ class Runner:
 
     @property
     def _is_stop_due(self) -> bool:
-        return self._stop_error is None and any(map(self._must_stop, self._started))
+        # A dropped entry that has failed to stop may come before those that have started since.
+        due = takewhile(lambda each: not self._stays(each), reversed(self._started))
+        return self._stop_error is None and any(map(self._must_stop, due))
+
+    def _stays(self, service: Service) -> bool:
+        return service in self._kept and not self._must_stop(service)
 
     def _must_stop(self, service: Service) -> bool:
         is_restarting = self._must_restart and self.duty is Duty.RUN and service not in self._kept
@@ -544,6 +556,14 @@ class Runner:
         self.error, self.obstacles = None, []
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
+        self._resume_unmounting()
+
+    def _resume_unmounting(self) -> None:
+        """Have the stop repeated of each busy mount whose volume has left the group."""
+        mounts = other_mounts_among(self._started)
+        for each in (e for e in mounts if e.site.volume not in self._site.other_mounts):
+            self._started[each] = self._started.pop(each)  # the last one stops first
+            self._must_restart, self._kept = True, list(self.services)
 
     async def _stop_abandoned(self) -> None:
         for service in list(self._survivors.abandoned):
@@ -582,18 +602,24 @@ class Runner:
                 await asyncio.gather(*map(close_quietly, missing))
 
     async def _are_survivors_gone(self) -> bool:
-        """Give up if a mount would appear under a program, unless an operator has ended that."""
-        survivors = await self._without_data([*self._in_doubt, *self._survivors.abandoned])
+        """Give up if a program could overwrite data, unless an operator has ended that."""
+        stripped = await self._without_data([*self._in_doubt, *self._survivors.abandoned])
+        former = of_former_list(self._in_doubt, self._survivors.abandoned, self.services)
+        former = [e for e in former if e not in stripped and await presence_of(e) is Presence.ALIVE]
+        survivors = [*stripped, *former]
         if self._survivors.admit_start(survivors, self.services, is_attended=self._is_attended):
             for each in survivors:
                 self._enter(each, State.STOPPED)
             self._save_leftovers()
             return True
         names = " and ".join(each.name for each in survivors)
-        why = "it has not stopped since its data was taken away, and could overwrite newer data"
+        since = "its data was taken away" if stripped else "the `start` list has changed"
+        why = f"it has not stopped since {since}, and could overwrite newer data"
         start = f"replctl services start {self._site.volume}"
         step = Step(f"end all processes of {names}, then", start, node=self._site.node)
         self._give_up(survivors[0], survivors[0].failure("start", why, step))
+        if not stripped:  # the program that still runs keeps its data
+            self._kept = [each for each in self.services if self.state_of(each) is State.RUNNING]
         return False
 
     async def _is_group_ready(self) -> bool:
@@ -684,7 +710,7 @@ class Runner:
             for each in filter(self._must_stop, other_mounts_among(self._started)):
                 await each.prepare_stop()
         for service in reversed(list(self._started)):
-            if service in self._kept and not self._must_stop(service):
+            if self._stays(service):
                 break
             if self._cutting is not None:
                 await asyncio.wait([self._cutting])
@@ -738,7 +764,7 @@ class Runner:
             await limited(service, "stop", service.stop(), service.settings.stop_timeout_s)
         except ReplError:
             # A stop that needs a file on the volume would fail for ever.
-            if not await self._without_data([service]):
+            if service in self.services and not await self._without_data([service]):
                 raise
             if await presence_of(service) is not Presence.GONE:
                 raise

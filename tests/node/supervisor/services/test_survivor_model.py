@@ -76,6 +76,7 @@ class Program(Service):
         if self.has("start fails"):
             raise self.failure("start", "it is broken")
         self.world.has_started_bare |= not self.world.is_mounted
+        self.world.has_started_beside |= self.world.has_dropped_program
         # What leaves no trace cannot be guarded.
         is_slow = self.has("start is slow") and self.world.is_seen
         self.world.alive.add(self.name)
@@ -135,6 +136,7 @@ class World:
         self.site = Site("db", "a", folder / "s", 3, "", bool, bool, lambda *_, **__: None, folder)
         self.start = list(map(parse_service, LISTS[0]))
         self.is_mounted = self.has_started_bare = self.is_barred = self.is_unguarded = False
+        self.has_started_beside = False
         self.troubles, self.alive, self.by_hand = set(), set(), set()
         #: The programs that have outlived a mount, and those of them that have got another.
         self.stale, self.overwriters = set(), set()
@@ -158,6 +160,16 @@ class World:
     @property
     def has_seen_survivor(self):
         return self.is_seen and bool(self.stale - self.by_hand)
+
+    @property
+    def may_lose_data(self):
+        return bool(self.overwriters) or self.has_started_bare or self.has_started_beside
+
+    @property
+    def has_dropped_program(self):
+        """Whether a program of a former list runs, and its stop has failed."""
+        dropped = {e.name for e in self.runner._in_doubt if e not in self.runner.services}
+        return self.is_seen and bool(dropped & self.alive)
 
     def unmount(self):
         self.is_mounted = False
@@ -272,7 +284,7 @@ def first_overwrite(folder):
         return await World(seed, folder).play()
 
     worlds = (asyncio.run(play(seed)) for seed in range(SEEDS))
-    return next((each.trace for each in worlds if each.overwriters or each.has_started_bare), None)
+    return next((each.trace for each in worlds if each.may_lose_data), None)
 
 
 def test_no_program_starts_without_its_mount_or_gets_another(tmp_path):
@@ -285,6 +297,48 @@ def test_the_mount_point_stays_barred_while_a_survivor_is_seen(tmp_path):
 
     worlds = (asyncio.run(play(seed)) for seed in range(SEEDS))
     assert next((each.trace for each in worlds if each.is_unguarded), None) is None
+
+
+async def change_beside_stuck_program(folder):
+    world = World(0, folder)
+    world.is_seen = True
+    await world.settle()
+    world.troubles = {("unit:b", "stop fails")}
+    world.runner.change(list(map(parse_service, [MOUNT, "unit:a", "unit:c"])))
+    await world.settle()
+    return world
+
+
+def test_changed_list_leaves_the_earlier_entries_running_and_starts_no_successor(tmp_path):
+    world = asyncio.run(change_beside_stuck_program(tmp_path))
+    assert (world.is_mounted, world.alive) == (True, {"unit:a", "unit:b"})
+
+
+def test_changed_list_starts_once_the_program_has_ended_although_its_stop_still_fails(tmp_path):
+    async def alive():
+        world = await change_beside_stuck_program(tmp_path)
+        world.end("unit:b")
+        await world.repeat()
+        await world.settle()
+        return world.alive, world.runner._in_doubt
+
+    assert asyncio.run(alive()) == ({"unit:a", "unit:c"}, [])
+
+
+def test_restart_of_a_later_entry_ends_although_a_dropped_one_has_not_stopped(tmp_path):
+    async def is_stop_due():
+        world = World(0, tmp_path)
+        world.is_seen = False
+        await world.settle()
+        world.troubles = {("unit:a", "stop fails")}
+        world.runner.change(list(map(parse_service, [MOUNT, "unit:b", "unit:c"])))
+        await world.settle()
+        world.runner.change(list(map(parse_service, [MOUNT, "unit:b"])))
+        world.runner._tasks[0].cancel()  # it would spin, and never yield to a time limit
+        await world.runner._stop_all()
+        return world.runner.is_changing
+
+    assert not asyncio.run(is_stop_due())
 
 
 def test_record_keeps_a_dropped_directory_of_a_survivor_through_a_restart(tmp_path):
@@ -337,6 +391,11 @@ def test_the_model_finds_a_start_without_the_mount(tmp_path, monkeypatch):
         return True
 
     monkeypatch.setattr(Runner, "_is_data_there", always)
+    assert first_overwrite(tmp_path)
+
+
+def test_the_model_finds_a_start_beside_a_dropped_program(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "of_former_list", lambda *_: [])
     assert first_overwrite(tmp_path)
 
 
