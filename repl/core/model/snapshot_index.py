@@ -40,7 +40,8 @@ class Snapshot:
     """The volume at one instant. Two nodes that hold the same id hold the same bytes."""
 
     id: int
-    #: Higher than that of each snapshot that was known when this one was taken.
+    #: Higher than that of each snapshot that was known when this one was taken. From release 0.6
+    #: on, it is also at least the clock's seconds, so it ranks above the unknown earlier ones too.
     order: int
     name: str
     kind: str

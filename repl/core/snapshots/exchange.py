@@ -238,7 +238,9 @@ class Exchange:
         index = self._keeper.index
         marked = (each.snapshot for each in index.bookmarks)
         everything = (*self.theirs.snapshots, *self.of_third.snapshots, *index.snapshots, *marked)
-        return max((each.order for each in everything), default=0) + 1
+        last_known = max((each.order for each in everything), default=0)
+        # An absent replica may return with older snapshots. Only the time can rank those first.
+        return max(last_known + 1, self._volume.wall_clock_s)
 
     # Inputs.
 
