@@ -125,8 +125,9 @@ def _overwrites_since(listing: dict[str, Any], held: str) -> set[str]:
     marks = list(listing["bookmarks"])
     earlier = marks[: marks.index(RESTORED_STEM + held)] if RESTORED_STEM + held in marks else []
     # A snapshot that is still to be fetched has no bookmark.
-    newest_first = (each["name"] for each in reversed(listing["snapshots"]))
-    later = [*marks[len(earlier) :], *takewhile(lambda name: name not in earlier, newest_first)]
+    earlier_ids = {listing["bookmarks"][name] for name in earlier}
+    newest = takewhile(lambda each: each["id"] not in earlier_ids, reversed(listing["snapshots"]))
+    later = [*marks[len(earlier) :], *(each["name"] for each in newest)]
     return {found[1] for each in later if (found := _UNDO_NAME.match(each))}
 
 
