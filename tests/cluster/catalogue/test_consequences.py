@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue.model.entries import Deletion, DrainedDisk
+from repl.cluster.catalogue.model.entries import Deletion, DrainedDisk, Provenance
 from repl.cluster.catalogue.model.reports import KeptReport
 from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
 from repl.cluster.catalogue.requests import consequences, orders
@@ -154,6 +154,23 @@ def test_a_deletion_takes_the_replicas_the_former_ones_and_the_snapshots(is_purg
     replicas = [(each.node, each.kept_s, each.former_snapshots) for each in preview.replicas]
     assert replicas == [("a", kept_s, 0), ("b", kept_s, 0), ("c", kept_s, 2)]
     assert lost(preview) == [("old", ("a", "b"), ())]
+
+
+@pytest.mark.parametrize("is_purge", [False, True])
+@pytest.mark.parametrize(("spared", "rows"), [((), [("c", 60)]), ((3,), [])])
+def test_a_deletion_names_the_copy_from_before_an_undelete_that_then_expires(
+    is_purge, spared, rows
+):
+    scene = Scene()
+    origin = orders.tombstone(replace(scene.volume, id=8), Deletion())
+    heir = replace(scene.volume, origin=origin.id, provenance=Provenance("a", 4, spared))
+    kept = Kept(3, origin.id, "v", DiscardCause.DELETED, Worth.CURRENT, "/srv/v.3.img", 1 << 20)
+    reports = dict(scene.view.reports)
+    reports["c"] = replace(reports["c"], keep_s=60, wastebasket=(KeptReport(kept),))
+    catalogue = replace(scene.view.catalogue, volumes={origin.id: origin, heir.id: heir})
+    view = replace(scene.view, catalogue=catalogue, reports=reports)
+    preview = consequences.of(Delete(view, heir, is_purge), Seen())
+    assert [(each.node, each.kept_s) for each in preview.replicas if each.is_former] == rows
 
 
 def test_a_purge_of_a_deleted_volume_names_the_replica_of_a_node_that_is_down():

@@ -14,6 +14,7 @@ from typing import Any, Final, assert_never
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView, KeptReport
+from repl.cluster.catalogue.model.wastebasket import heirs_of, order_for
 from repl.cluster.catalogue.placement import placement, third_replica
 from repl.cluster.catalogue.requests import expiry
 from repl.cluster.catalogue.requests.answers import Answers, use_on
@@ -308,9 +309,23 @@ def _of_deletion(request: Delete, seen: Seen) -> Preview:
     held = {node: _held_on(node, seen) for node in seen.listings}
     return Preview(
         volumes=(LostVolume(volume.name, f"{volume.id:016x}"),),
-        replicas=(*replicas, *former),
+        replicas=(*replicas, *former, *_left_by_undelete(view, volume)),
         snapshots=_lost_snapshots(volume.name, held, seen),
     )
+
+
+def _left_by_undelete(view: ClusterView, volume: VolumeEntry) -> list[LostReplica]:
+    """Return the copies from before an undelete that expire once its volume is deleted.
+
+    Until then they stay if that volume lacks some of their data. A purge does not erase them.
+    """
+    return [
+        _former(node, each, _kept_s(view, node))
+        for node in view.keepers()
+        for each in view.reports[node].wastebasket
+        if order_for(each.kept, view.catalogue) is not None
+        and any(heir.id == volume.id for heir in heirs_of(each.kept, view.catalogue))
+    ]
 
 
 def _of_erasure(request: EraseFormer) -> Preview:
