@@ -476,8 +476,16 @@ class Volume:
         """Report a `CopyJob` whose `data` differs from the stored digests in these spans."""
         source = self._source_for(peer)
         if source is not None:
-            heal, rescue = self.verification.urgent.heal, self.verification.rescue.ask
-            source.chunk_damaged(number, data, spans, heal, rescue, self.verification.share_lost)
+            verification = self.verification
+            source.chunk_damaged(
+                number,
+                data,
+                spans,
+                verification.urgent.heal,
+                verification.replica.list_damage,
+                verification.rescue.ask,
+                verification.share_lost,
+            )
 
     def has_damage(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that is listed as damaged on this replica."""

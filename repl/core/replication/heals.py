@@ -48,7 +48,7 @@ class Heals:
         #: `Verification` sets this before it lists any damage.
         self.healer: Healer | None = None
         #: The listed and the condemned ranges at the last call of `take_news`.
-        self._known: tuple[Differences, Differences] = ((), ())
+        self._known: tuple[Differences, ...] = ()
 
     @property
     def is_running(self) -> bool:
@@ -63,7 +63,9 @@ class Heals:
     def take_news(self) -> bool:
         """Return whether the known damage has changed since the last call, and any is left."""
         before = self._known
-        self._known = self._volume.listed, self._volume.coverage.condemned.ranges
+        coverage = self._volume.coverage
+        # New damage of this replica may lie in a range that is listed for another reason.
+        self._known = self._volume.listed, coverage.listed, coverage.condemned.ranges
         # A write may proceed after a heal that has left the damage. It must not repeat that heal.
         return self._known != before and any(self._known)
 

@@ -295,6 +295,11 @@ class ClientWrites:
         """Let a write that has no lock begin, unless damage is in its way."""
         self._on_verdict(write, self.heals.judge(write))
 
+    def on_damage_listed(self) -> None:
+        """Judge the waiting writes again, after a finding that no reservation has covered."""
+        self._judge_waiting_anew()
+        self.locks.retry_blocked()
+
     def _judge_waiting_anew(self) -> None:
         """Resubmit the writes that are not admitted, if a check has found damage in their way."""
         if not self.heals.take_news():

@@ -509,6 +509,7 @@ class Source:
         data: bytes,
         spans: list[Span],
         heal: Callable[[list[Span], Callable[[list[Span]], None]], None],
+        list_damage: Callable[[list[Span]], None],
         rescue: Callable[[Peer, list[Span], Callable[[set[int], set[int]], None]], None],
         share: Callable[[Peer, list[int], Callable[[bool], None]], None],
     ) -> None:
@@ -535,6 +536,9 @@ class Source:
                 chunk.share = partial(self._share, chunk, _blocks_of(spans), share)
             self.chunk_read(number, 0, None)
             if is_postponed:
+                # A write to a part of these blocks could get ahead of the heal, and hide them.
+                list_damage(spans)
+                self._writes.on_damage_listed()
                 heal(spans, _ignore)
             return
         failed = self.chunk_failed(number)

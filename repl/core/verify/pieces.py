@@ -105,8 +105,11 @@ class Pieces:
 
         def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
-            # This lists the damage, which the writes behind the reservation must not miss.
+            # The writes behind the reservation must not miss any damage. `then` lists what its
+            # caller has asked for, but an interruption or another aim may leave more.
             then(outcome)
+            for seen in check.healable:
+                self.replicas.replica.on_seen(seen)
             self._writes.locks.release(check.reservation)
 
         check = self._kind(self.replicas, span, aim, end)
@@ -146,6 +149,8 @@ class Check:
         self.end = end
         self.outcome = PieceOutcome()
         self.is_over = False
+        #: The damage in the last comparison of which another replica had a good copy.
+        self.healable: list[Seen] = []
         #: The blocks for which `Aim.source_id` holds. None until the first comparison.
         self._ordered: int | None = None
         #: Whether damage that the operator keeps gets new digests.
@@ -218,6 +223,11 @@ class Check:
     def _chosen(self) -> int:
         """The blocks in which an operator keeps the content of one replica."""
         return self._ordered or 0
+
+    def _note_healable(self, blocks: int, seen: Callable[[], Seen]) -> None:
+        """Set `healable`, without the blocks that an operator's repair may have changed since."""
+        spans = self._spans(blocks & ~self._chosen)
+        self.healable = list(map(seen().within, spans)) if spans else []
 
     def _still_listed(
         self, answers: list[VerifyResult], unequal: int, good: list[int]
@@ -331,6 +341,7 @@ class _Check(Check):
             self._limit_repair(there, proof.damaged_there, proof.unequal)
         elif self._aim.source_id:
             self._limit_repair(here, proof.damaged_here, proof.unequal)
+        self._find_healable(proof)
         self._condemn(proof, here, there)
         if self.is_over:
             return
@@ -377,6 +388,15 @@ class _Check(Check):
         if self._is_in_sync and (here.stored or there.stored):
             self._adopt(proof, here)
         self._once_accepted(partial(self._complete, proof))
+
+    def _find_healable(self, proof: UnitProof) -> None:
+        blocks = proof.damaged_here & proof.good_there
+        if self._is_in_sync:
+            blocks |= proof.damaged_there & proof.good_here
+            self._note_healable(blocks, lambda: self._seen(proof))
+        else:
+            # A target may only be outdated, and a newcomer has no place in the results.
+            self._note_healable(blocks, lambda: self._seen(proof).of_leader())
 
     def _condemn(self, proof: UnitProof, here: VerifyResult, there: VerifyResult) -> None:
         """Keep the condemnation rule. A resync's target is told by `_outdate_there` instead."""

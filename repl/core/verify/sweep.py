@@ -74,7 +74,8 @@ class Listener(Protocol):
     def on_damage_seen(self, seen: Seen) -> None:
         """A check has left damage in a piece that is still reserved, ahead of the cursor.
 
-        `on_compared` repeats that damage, but not the blocks that this check has healed.
+        `on_compared` repeats that damage, but not the blocks that this check has healed. The
+        sweep may be over, because its checks outlast it.
         """
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
@@ -311,17 +312,16 @@ class Sweep:
     def _on_checked(
         self, chunk: _Chunk, offset: int, began_s: float, outcome: PieceOutcome
     ) -> None:
-        if self.is_over:
-            return
-        if outcome.repaired_bytes:
+        if outcome.repaired_bytes and not self.is_over:
             self._listener.on_repaired(offset, outcome.repaired_bytes)
         seen = outcome.seen
         # A partial write would hide this damage before the chunk's other pieces are checked.
-        # A repair visits ranges that are listed already.
-        if seen is not None and any(seen.damaged.values()) and not self._aim.source_id:
+        if seen is not None and any(seen.damaged.values()):
             self._listener.on_damage_seen(seen)
         elif seen is not None:
             chunk.seen.add_healed(seen)
+        if self.is_over:
+            return
         if not outcome.is_complete:
             self.is_over = True
             if outcome.error:

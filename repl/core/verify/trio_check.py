@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import partial, reduce
 from itertools import permutations
 from typing import NamedTuple
 
@@ -58,6 +58,8 @@ class TrioCheck(Check):
         self._last_seen = partial(self._seen, proof)
         if self._kept is not None:
             self._limit_repair(answers[self._kept], proof.damaged[self._kept], proof.unequal)
+        damaged = reduce(int.__or__, proof.damaged)
+        self._note_healable(damaged & proof.good_anywhere, lambda: self._seen(proof))
         self._condemn(proof)
         if self.is_over:
             return

@@ -576,10 +576,13 @@ class Verification(Feature):
 
     def _note(self, seen: Seen) -> None:
         """List what a check outside a run has found."""
+        self._tell_sweeps(seen)
+        self._change(self.results.note(seen, self._volume.wall_clock_s, self._replica_count))
+
+    def _tell_sweeps(self, seen: Seen) -> None:
         for sweep in (self._sweep, self._background, self._forgotten):
             if sweep is not None:
                 sweep.on_noted(seen)
-        self._change(self.results.note(seen, self._volume.wall_clock_s, self._replica_count))
 
     def _source_ids(self) -> tuple[int, ...]:
         return 0, *self._volume.record.generation.named
@@ -613,10 +616,15 @@ class Verification(Feature):
         self._change(advanced.stop_on_new_damage(self.results, now_s))
 
     def on_damage_seen(self, seen: Seen) -> None:
-        self._forgotten.on_noted(seen)
-        revised = self.results.record(seen, 0, self._volume.wall_clock_s, self._replica_count)
+        if self._sweep is None or self._sweep.is_over:
+            self._note(seen)
+            return
+        self._tell_sweeps(seen)
+        now_s = self._volume.wall_clock_s
+        revised = self.results.record(seen, 0, now_s, self._replica_count)
         if revised != self.results:
-            self._change(replace(revised, revision=revised.revision + 1))
+            revised = replace(revised, revision=revised.revision + 1)
+            self._change(revised.stop_on_new_damage(self.results, now_s))
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         self._repaired[offset] = self._repaired.get(offset, 0) + count_bytes

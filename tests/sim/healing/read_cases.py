@@ -16,7 +16,7 @@ from repl.core.model import condemned
 from repl.core.model.pins import Trust
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
-from repl.core.verify import checked_reads
+from repl.core.verify import checked_reads, overtaking
 from tests.sim import node as nodes
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
@@ -110,7 +110,10 @@ def a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected(pair: Pai
     pair.checker.plant(pair.secondary, AT, 2)
     core = pair.primary.core
     core.state.intents.limit = 1
-    with mock.patch.object(type(core.state.intents), "has_free_slots", return_value=False):
+    with (
+        mock.patch.object(type(core.state.intents), "has_free_slots", return_value=False),
+        mock.patch.object(core.verification.replica, "list_damage"),  # only the check finds it
+    ):
         (write,) = write_without_secondary(pair, [(AT + 1024, 512)])
         with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
             pair.secondary.start()
@@ -122,6 +125,96 @@ def a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected(pair: Pai
     pair.primary.turn(core.parts.writes.on_slots_freed)
     pair.until(lambda: write.ended is not None)
     expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
+def _write_a_part_after_a_resync_has_skipped_it(pair: Pair, until: Callable[[], object]) -> Op:
+    """Have the write keep its lock, and wait for a slot so long. Return it once ended."""
+    core = pair.primary.core
+    core.state.intents.limit = 1
+    with (
+        mock.patch.object(type(core.state.intents), "has_free_slots", return_value=False),
+        mock.patch.object(overtaking, "begin_checks"),  # the heal comes too late
+    ):
+        (write,) = write_without_secondary(pair, [(AT + 1024, 512)])
+        with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+            pair.secondary.start()
+        pair.until(until)
+    pair.primary.turn(core.parts.writes.on_slots_freed)
+    pair.until(lambda: write.ended is not None)
+    return write
+
+
+@case
+def a_partial_write_to_a_block_that_a_resync_has_skipped_has_it_healed_first(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    write = _write_a_part_after_a_resync_has_skipped_it(pair, pair.world.established)
+    expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_partial_write_to_a_lost_block_that_a_resync_has_skipped_is_rejected(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.checker.plant(pair.secondary, AT, 2)
+    write = _write_a_part_after_a_resync_has_skipped_it(pair, lambda: pair.primary.core.damaged)
+    expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
+@case
+def a_partial_write_meets_new_damage_in_a_range_that_is_listed_already(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.OFF)
+    pair.checker.plant(pair.secondary, AT, 2)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    locks = pair.primary.core.parts.writes.locks
+    pair.primary.command(actions.StartVerify(VerifyOrder(is_alone=True)), lambda _verdict: None)
+    pair.until(lambda: locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    client.submit(write)
+    pair.until(lambda: write.ended is not None)
+    expect(not write.acked, Rule.READ_DAMAGE, "a write to a part of a lost block succeeds")
+
+
+@case
+def an_interrupted_heal_lists_its_damage(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    verification = pair.primary.core.verification
+    pair.primary.held.add("commits")
+    pair.primary.turn(lambda: verification.checked_reads.heal_listed([AT]))
+    pair.until(lambda: pair.primary.core.state.rewritten)
+    pair.secondary.crash()
+    pair.scenario.run(1.0)
+    expect(verification.state.damaged, Rule.READ_DAMAGE, "a partial write would hide it")
+
+
+@case
+def a_stopped_self_check_lists_what_its_last_check_finds(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    core = pair.primary.core
+    pair.primary.command(actions.StartVerify(VerifyOrder(is_alone=True)), lambda _verdict: None)
+    pair.until(lambda: core.parts.writes.locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    pair.primary.turn(lambda: core.verification.on_sweep_failed("its time is up"))
+    pair.scenario.run(1.0)
+    expect(core.damaged, Rule.READ_DAMAGE, "a partial write would hide it")
+
+
+@case
+def a_repair_lists_new_damage_of_its_source_before_its_cursor_passes(pair: Pair) -> None:
+    pair.checker.plant(pair.secondary, AT, 2)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    pair.checker.plant(pair.primary, AT, 1)
+    verification = pair.primary.core.verification
+    order = VerifyOrder(source=pair.primary.name)
+    with mock.patch.object(type(verification), "on_compared"):
+        pair.primary.command(actions.StartVerify(order), lambda _verdict: None)
+        pair.scenario.run(2.0)
+    listed = verification.results.damage_of(pair.primary.core.record.node_id).ranges
+    expect(listed, Rule.READ_DAMAGE, "it is not listed")
+    run = verification.results.run
+    expect(run and "new damage" in run.reason, Rule.READ_DAMAGE, "the repair does not stop for it")
 
 
 @case

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.sim.mutants.mutant import Edit, Mutant
 from tests.sim.violation import Rule
 
@@ -12,6 +14,14 @@ def _bug(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
 
 def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
     return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.damage_cases")
+
+
+_UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
+
+
+def _unlisted_too(bug: Mutant) -> Mutant:
+    """Also remove the second defence: each check lists the damage that has a good copy."""
+    return replace(bug, also=(_UNLISTED,))
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -69,16 +79,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("RangeLocks.release", "self._on_released()", "pass"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "a-verify-lists-damage-only-at-its-cursor",
-        "a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first",
-        Edit("Sweep._on_checked", "self._listener.on_damage_seen(seen)", "pass"),
-        Rule.READ_DAMAGE,
+    _unlisted_too(
+        _bug(
+            "a-verify-lists-damage-only-at-its-cursor",
+            "a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first",
+            Edit("Sweep._on_checked", "self._listener.on_damage_seen(seen)", "pass"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _of_three(
         "a-heal-lists-damage-only-at-its-cursor",
         "a_partial_write_behind_a_heal_spares_the_good_copy_on_the_absent_follower",
-        Edit("Sweep._on_checked", "not self._aim.source_id", "self._aim == Aim()"),
+        Edit("Sweep._on_checked", "and any(", "and self._aim == Aim() and any("),
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -91,6 +103,42 @@ MUTANTS: tuple[Mutant, ...] = (
         "an-overtaken-write-keeps-its-verdict",
         "a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected",
         Edit("ClientWrites._judge_waiting_anew", "locks.overtaken, ", ""),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "an-interrupted-check-lists-nothing",
+        "an_interrupted_heal_lists_its_damage",
+        _UNLISTED,
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-stopped-sweep-lists-nothing",
+        "a_stopped_self_check_lists_what_its_last_check_finds",
+        Edit("Sweep._on_checked", "and any(", "and not self.is_over and any("),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-resync-skips-a-block-without-listing-it",
+        "a_partial_write_to_a_block_that_a_resync_has_skipped_has_it_healed_first",
+        Edit("Source.chunk_damaged", "list_damage(spans)", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-write-keeps-its-verdict-when-a-resync-skips-its-block",
+        "a_partial_write_to_a_lost_block_that_a_resync_has_skipped_is_rejected",
+        Edit("Source.chunk_damaged", "self._writes.on_damage_listed()", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-repair-lists-damage-only-at-its-cursor",
+        "a_repair_lists_new_damage_of_its_source_before_its_cursor_passes",
+        Edit("Sweep._on_checked", "and any(", "and not self._aim.source_id and any("),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "damage-in-a-listed-range-is-no-news",
+        "a_partial_write_meets_new_damage_in_a_range_that_is_listed_already",
+        Edit("Heals.take_news", "coverage.listed, ", ""),
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -139,11 +187,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("conclude", "listed = damaged & good_elsewhere", "listed = damaged"),
         Rule.ACCUSED,
     ),
-    _bug(
-        "unwritable-heal-is-not-listed",
-        "the_peer_supplies_a_block_whose_heal_cannot_be_written",
-        Edit("Check._fail_to_write", "self._aim.on_concluded is not None", "False"),
-        Rule.READ_DAMAGE,
+    _unlisted_too(
+        _bug(
+            "unwritable-heal-is-not-listed",
+            "the_peer_supplies_a_block_whose_heal_cannot_be_written",
+            Edit("Check._fail_to_write", "self._aim.on_concluded is not None", "False"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "lost-block-is-not-listed",
