@@ -182,21 +182,18 @@ class Check:
         after = (before & (damaged | unreadable) | wrong & damaged) & ~accepted
         return None if after == before else self._request(VerifyStep.CONDEMN, after)
 
-    def _unprotected(
-        self, answer: VerifyResult, *, good: int, undoubted: int, was_healed: bool
-    ) -> int:
-        """Return the blocks whose damage this check leaves on a replica that lacks their digests.
+    def _unprotected(self, answer: VerifyResult, *, good: int, undoubted: int) -> int:
+        """Return the blocks whose damage only the digests of other replicas can prove.
 
-        Without its peers, that replica could not tell them from data. It may never store a digest.
+        Without its peers, this replica could not tell them from data. It may never store a digest,
+        and a heal may be interrupted.
 
         good: the blocks that another replica can supply.
         undoubted: `beyond_doubt` of the comparison.
         """
-        aim = self._aim
         # A read's mismatch proves no damage while the good copy may be away.
-        proven = undoubted if aim.on_concluded is None else good
-        will_be_healed = good if aim.heals and not was_healed else 0
-        return proven & ~will_be_healed & ~self._chosen & ~digested_in(answer)
+        proven = undoubted if self._aim.on_concluded is None else good
+        return proven & ~self._chosen & ~digested_in(answer)
 
     def _listed_on(self, node_id: int) -> int:
         """Return the blocks that count as damaged on a replica before this check."""
@@ -417,10 +414,7 @@ class _Check(Check):
             sides.append((there, proof.damaged_there, proof.unreadable_there, True))
         for answer, damaged, unreadable, is_remote in sides:
             wrong = lost | self._unprotected(
-                answer,
-                good=proof.good_here | proof.good_there,
-                undoubted=self._beyond_doubt,
-                was_healed=(VerifyStep.HEAL, is_remote) in self._tried,
+                answer, good=proof.good_here | proof.good_there, undoubted=self._beyond_doubt
             )
             request = self._sentence(
                 answer, damaged=damaged, unreadable=unreadable, wrong=wrong, accepted=accepted

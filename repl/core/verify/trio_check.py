@@ -92,12 +92,7 @@ class TrioCheck(Check):
             lost &= proof.unusable(place)
         accepted = proof.damaged[HERE] & ~proof.unequal & self._chosen
         for place, answer in enumerate(proof.answers):
-            unprotected = self._unprotected(
-                answer,
-                good=proof.good_anywhere,
-                undoubted=undoubted,
-                was_healed=bool(self._tried[VerifyStep.HEAL, place]),
-            )
+            unprotected = self._unprotected(answer, good=proof.good_anywhere, undoubted=undoubted)
             request = self._sentence(
                 answer,
                 damaged=proof.damaged[place],

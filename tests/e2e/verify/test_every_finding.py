@@ -60,8 +60,19 @@ def assert_secondary_keeps_its_copy(pair: Pair) -> None:
     assert read(pair.beta, AT) == block_at(AT)
 
 
-def test_a_heal_whose_supplier_crashes_lists_the_damage() -> None:
+def lose_digests_of_primary(pair: Pair) -> None:
+    pair.alpha.stop()
+    (pair.alpha.state_dir / "digests" / "r0").unlink()
+    pair.alpha.start()
+    pair.wait_in_sync()
+    pair.alpha.promote()
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_a_heal_whose_supplier_crashes_lists_the_damage(has_digest: bool) -> None:
     with with_failing_disk_on("beta") as (pair, disk):
+        if not has_digest:
+            lose_digests_of_primary(pair)
         damage(pair.alpha, AT)
         disk.hold("read")
         verify(pair.alpha, "--heal", *ONE_BLOCK)

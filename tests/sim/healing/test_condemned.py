@@ -442,6 +442,21 @@ def test_a_block_without_a_digest_stays_unreadable_if_the_disk_drops_its_heal() 
         assert pair.fetch().lost == LOST
 
 
+def test_a_block_without_a_digest_stays_unreadable_if_its_heal_is_interrupted() -> None:
+    with paired() as pair:
+        core = pair.primary.core
+        pair.checker.plant(pair.primary, AT, 1)
+        pair.checker.on_file_fault(pair.primary)
+        uncover(pair.primary)
+        pair.primary.held.add("commits")
+        pair.primary.turn(lambda: core.verification.urgent.heal(LOST, lambda _lost: None))
+        pair.until(lambda: core.state.rewritten)
+        pair.secondary.crash()
+        pair.scenario.run(1.0)
+        pair.primary.release()
+        assert pair.fetch().lost == LOST
+
+
 def test_a_replica_without_digests_keeps_damage_that_only_an_absent_one_can_heal() -> None:
     with damage_cases.with_digests() as three:
         work_of(three.b).mode = OFF

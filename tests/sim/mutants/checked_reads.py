@@ -19,9 +19,9 @@ def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
 
 
-def _unlisted_too(bug: Mutant) -> Mutant:
+def _unlisted_too(bug: Mutant, *also: Edit) -> Mutant:
     """Also remove the second defence: each check lists the damage that has a good copy."""
-    return replace(bug, also=(_UNLISTED,))
+    return replace(bug, also=(_UNLISTED, *also))
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -193,7 +193,8 @@ MUTANTS: tuple[Mutant, ...] = (
             "the_peer_supplies_a_block_whose_heal_cannot_be_written",
             Edit("Check._fail_to_write", "self._aim.on_concluded is not None", "False"),
             Rule.READ_DAMAGE,
-        )
+        ),
+        Edit("Urgent._list_unwritten", "self._on_seen(outcome.seen)", "pass"),
     ),
     _bug(
         "lost-block-is-not-listed",
