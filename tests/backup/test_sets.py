@@ -3,7 +3,7 @@
 import pytest
 
 from repl.api.schema import StandbyStatus, conform
-from repl.backup.history import choosing
+from repl.backup.history import choosing, deletions
 from repl.backup.history.inventory import Inventory
 from repl.backup.restoring import instants, standby
 from repl.backup.restoring.restore_all import volumes_to_restore
@@ -12,6 +12,7 @@ from repl.backup.upkeep import retention, upkeep
 from repl.backup.upkeep.check import check
 from repl.config.retention import KeepHistory, Uptime
 from repl.messages.errors import ReplError
+from repl.messages.fates import Fate
 from tests.backup.model.imperfect import failure
 from tests.backup.scene import (
     Memory,
@@ -176,6 +177,16 @@ def test_restore_all_keeps_a_group_to_its_set_and_names_the_newer_backup(store):
     together = back_up_together(store, mounts=["log"], shop="a", log="b")
     (alone,) = back_up_together(store, log="c")
     volumes = chosen(store)
+    assert [each.backup for each in volumes] == together
+    assert alone.id in instants.warnings_for_all(store, volumes)[0]
+
+
+@pytest.mark.parametrize("names", [("shop", "log"), ("log", "shop")])
+def test_restore_all_keeps_a_deleted_group_to_its_set_and_names_the_newer_backup(store, names):
+    together = back_up_together(store, mounts=["log"], shop="a", log="b")
+    (alone,) = back_up_together(store, log="c")
+    deletions.record(store, [Fate(name, name, is_deleted=True) for name in names])
+    volumes = chosen(store, *names)
     assert [each.backup for each in volumes] == together
     assert alone.id in instants.warnings_for_all(store, volumes)[0]
 

@@ -82,6 +82,15 @@ def implied_backup(
     return None
 
 
+def fit_to_set(store: Store, volume: VolumeRestore, volumes: Sequence[VolumeRestore]) -> None:
+    """Replace the latest backup of a deleted volume with its `implied_backup`, if it has one."""
+    assert volume.backup is not None
+    as_if_running = VolumeRestore(volume.name, candidates=[volume.backup])
+    implied = implied_backup(store, as_if_running, volumes)
+    if implied is not None and implied.id != volume.backup.id:
+        volume.backup, volume.candidates = implied, as_if_running.candidates
+
+
 def _may_be_of(backup: Manifest, volume: VolumeRestore) -> bool:
     """Return whether a backup of an earlier fork is no namesake's."""
     return any(each.volume_id == backup.volume_id or each.succeeds for each in volume.candidates)

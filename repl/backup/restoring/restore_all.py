@@ -65,6 +65,7 @@ def volumes_to_restore(
     """
     running = inventory.census.running
     volumes = {name: VolumeRestore(name, candidates=heads) for name, heads in running.items()}
+    deleted = []
     for word in words:
         if word in running:
             continue
@@ -78,6 +79,9 @@ def volumes_to_restore(
             raise UsageError("Nothing is restored.", why, step)
         volume.backup = backup
         volume.is_named = word == backup.id
+        deleted += [volume] if is_name else []
+    for volume in deleted:
+        instants.fit_to_set(store, volume, list(volumes.values()))
     if not volumes and inventory.is_empty:
         raise next(iter(inventory.nameless), choosing.no_backup(store, "any volume"))
     # A volume comes after the one that mounts it, whose backup decides its instant.
