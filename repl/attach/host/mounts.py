@@ -24,6 +24,8 @@ class Mount:
     #: The table's names for this mount, and for the one that it is mounted in.
     id: str = field(default="", compare=False)
     parent_id: str = field(default="", compare=False)
+    #: The directory of the filesystem that it shows.
+    root: str = field(default="/", compare=False)
 
 
 def parse_mounts(table: bytes) -> list[Mount]:
@@ -35,8 +37,8 @@ def parse_mounts(table: bytes) -> list[Mount]:
         if separator and len(fields) >= 6 and len(more) >= 2:
             point, kind, source, device = map(_text, (fields[4], more[0], more[1], fields[2]))
             own, shared = (tuple(_text(each).split(",")) for each in (fields[5], more[-1]))
-            own_id, parent_id = map(_text, fields[:2])
-            mounts.append(Mount(point, kind, source, device, own, shared, own_id, parent_id))
+            own_id, parent_id, _, root = map(_text, fields[:4])
+            mounts.append(Mount(point, kind, source, device, own, shared, own_id, parent_id, root))
     return mounts
 
 

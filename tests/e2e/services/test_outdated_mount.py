@@ -90,6 +90,16 @@ class Scene:
     def subvolume(self, name: str) -> str:
         return f'{{ service = {self.mount}, options = "subvol={name}" }}'
 
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        """Keep alpha's mount busy, as a shell in its directory does."""
+        assert self.alpha.process is not None
+        fd = os.open(f"/proc/{self.alpha.process.pid}/root{self.nodes.folder}/db", os.O_RDONLY)
+        try:
+            yield
+        finally:
+            os.close(fd)
+
     def take_starts(self) -> list[str]:
         """Return what the program has found at each start since the last call."""
         (file := self.nodes.folder / "starts").touch()
@@ -225,6 +235,21 @@ def test_a_switch_does_not_return_a_program_to_the_former_subvolume(btrfs):
 def test_a_failed_change_does_not_return_a_program_to_the_former_subvolume(btrfs):
     btrfs.alpha.ctl("set", "r0", f"start=[{btrfs.subvolume('new')}, {btrfs.app}, {btrfs.absent}]")
     assert btrfs.take_starts()[-1] == "new"
+
+
+@pytest.mark.parametrize("is_top", [False, True])
+def test_a_busy_mount_does_not_keep_a_program_on_the_former_subvolume(btrfs, is_top):
+    mount = btrfs.mount if is_top else btrfs.subvolume("new")
+    with btrfs.busy():
+        btrfs.alpha.ctl("set", "r0", f"start=[{mount}, {btrfs.app}]")
+    assert "old" not in btrfs.take_starts()
+
+
+def test_a_busy_mount_is_adopted_if_it_has_the_right_subvolume(btrfs):
+    mount = btrfs.subvolume("old,noatime")
+    with btrfs.busy():
+        ctl(btrfs.alpha, "set", "r0", f"start=[{mount}, {btrfs.app}]")
+    assert btrfs.take_starts() == ["volume", "old"]
 
 
 def test_a_switch_does_not_return_to_a_program_that_was_replaced(blank):

@@ -125,6 +125,8 @@ class Use:
     services: str = ""
     #: The services that it is starting or stopping. New in release 0.5.
     changing_services: tuple[str, ...] = ()
+    #: Why a service that has left the list has not stopped. Release 0.5 does not report that.
+    failed_stop: Trouble | None = None
     #: What uses it apart from its services, or "".
     user: str = ""
     #: The node that has it attached, or "".

@@ -152,6 +152,14 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield from _of_heartbeat(view, replica.node)
 
 
+def of_dropped_services(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield the nodes on which a service that has left the list has failed to stop."""
+    for replica in volume.placed:
+        report = view.report_of(volume.name, replica)
+        if report is not None and (trouble := report.use.failed_stop):
+            yield Lag(replica.node, trouble.why, trouble)
+
+
 def of_creation(
     view: ClusterView, volume: VolumeEntry, *, allows_degraded: bool = False
 ) -> Iterator[Lag]:

@@ -7,6 +7,7 @@ from typing import Final
 
 from repl.api import copies, progress
 from repl.api.schema import (
+    ErrorStatus,
     FindingStatus,
     HolderStatus,
     MoveStatus,
@@ -70,7 +71,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         trouble=_trouble_of(status, node),
         health=_health_of(status),
         takeover=_takeover_of(status),
-        use=_use_of(status),
+        use=_use_of(status, node),
         copying=_copying_of(status, entry),
         space=_space_of(status),
         three=_three_of(status, node),
@@ -120,6 +121,10 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
     if error is None and services and status["serving"]:
         is_down = services["state"] in ("failed", "unformatted", "waiting")
         error = services["error"] if is_down else None
+    return _as_trouble(error, node)
+
+
+def _as_trouble(error: ErrorStatus | None, node: str) -> Trouble | None:
     if error is None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"
@@ -200,11 +205,14 @@ def _unarmed_why(status: VolumeStatus) -> str:
 # Use.
 
 
-def _use_of(status: VolumeStatus) -> Use:
+def _use_of(status: VolumeStatus, node: str) -> Use:
     services = status.get("services")
+    # While the whole list runs, an error can only be that of a dropped service.
+    error = services["error"] if services and services["state"] in ("running", "none") else None
     return Use(
         services=services["state"] if services and services["state"] != "none" else "",
         changing_services=_changing_services(status),
+        failed_stop=_as_trouble(error, node),
         user=_user_of(status),
         holder=_node_of(status.get("holder")),
         second_holder=_node_of(status.get("second_holder")),

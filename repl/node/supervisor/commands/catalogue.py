@@ -430,6 +430,7 @@ async def _settle(
 
     replicas: the number of replicas that the request has asked for, if any.
     """
+    of_services = [each for each in changes if each.startswith("start")]
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
@@ -439,11 +440,11 @@ async def _settle(
             if lags:
                 return lags
         counter = current.counter if current.rejection else entry.counter
-        return list(effects.of_settings(view, current, counter))
+        lags = list(effects.of_settings(view, current, counter))
+        return lags or list(effects.of_dropped_services(view, current) if of_services else ())
 
     view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     current = view.catalogue.current(entry)
-    of_services = [each for each in changes if each.startswith("start")]
     wanted = keys.edited(entry.name, current.settings, of_services).get("start")
     is_settled = all(map(ordering.is_stuck, lags))
     if current.rejection and of_services and groups.is_final(current):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import PurePath
 from typing import Final
 
 from repl.config.services import ServiceSettings
@@ -37,6 +38,12 @@ def attached_among(services: Iterable[Service]) -> list[Service]:
 
 def directories_among(services: Iterable[Service]) -> set[str]:
     return {each.settings.words[0] for each in services if each.settings.kind == "mount"}
+
+
+def is_around(service: Service, directories: Iterable[str]) -> bool:
+    """Return whether it is a mount on one of these directories, or on a parent of one."""
+    own = directories_among([service])
+    return any(PurePath(each).is_relative_to(point) for each in directories for point in own)
 
 
 def other_mounts_among(services: Iterable[Service]) -> list[OtherMountService]:

@@ -155,7 +155,8 @@ def status_of(
     peer_state = None if theirs is None else theirs["state"]
     # The last service may have left the list, and still be stopping.
     has_state = bool(runner.services) or runner.state is State.STOPPING
-    if not has_state and peer_state in (None, NONE):
+    is_stuck = runner.has_started and runner.error is not None
+    if not (has_state or is_stuck) and peer_state in (None, NONE):
         return None
     blockers: list[Mapping[str, Any]] = [
         {"node": site.node, **each} for each in _own_blockers(runner, site)

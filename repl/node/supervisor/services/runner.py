@@ -41,6 +41,7 @@ from repl.node.supervisor.services.calls import (
 from repl.node.supervisor.services.entries import (
     attached_among,
     directories_among,
+    is_around,
     make_service,
     mount_point_of,
     other_mounts_among,
@@ -49,6 +50,7 @@ from repl.node.supervisor.services.group import WAITING, Group
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.mount import is_mounted
 from repl.node.supervisor.services.kinds.needs import Prelude
+from repl.node.supervisor.services.kinds.parts import replaces_other_part
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
@@ -237,6 +239,10 @@ class Runner:
         return [each for each, state in self._started.items() if state in states]
 
     @property
+    def _running(self) -> list[Service]:
+        return [each for each, state in self._started.items() if state is State.RUNNING]
+
+    @property
     def _attached(self) -> list[Service]:
         return attached_among(self.services)
 
@@ -296,6 +302,12 @@ class Runner:
         # A dropped entry that has failed to stop may come before those that have started since.
         due = takewhile(lambda each: not self._stays(each), reversed(self._started))
         return self._stop_error is None and any(map(self._must_stop, due))
+
+    @property
+    def _is_only_unmounting(self) -> bool:
+        """Whether nothing but mounts of other volumes is to stop."""
+        due = list(filter(self._must_stop, self._started))
+        return due == other_mounts_among(due)
 
     def _stays(self, service: Service) -> bool:
         return service in self._kept and not self._must_stop(service)
@@ -557,6 +569,7 @@ class Runner:
         self._is_repeating = self._is_attended = False
         self._running_since_s = time.monotonic()
         self._resume_unmounting()
+        await self._close_dropped()
 
     def _resume_unmounting(self) -> None:
         """Have the stop repeated of each busy mount whose volume has left the group."""
@@ -604,7 +617,7 @@ class Runner:
     async def _are_survivors_gone(self) -> bool:
         """Give up if a program could overwrite data, unless an operator has ended that."""
         stripped = await self._without_data([*self._in_doubt, *self._survivors.abandoned])
-        former = of_former_list(self._in_doubt, self._survivors.abandoned, self.services)
+        former = of_former_list(self._in_doubt, self._survivors, self.services)
         former = [e for e in former if e not in stripped and await presence_of(e) is Presence.ALIVE]
         survivors = [*stripped, *former]
         if self._survivors.admit_start(survivors, self.services, is_attended=self._is_attended):
@@ -655,6 +668,8 @@ class Runner:
         began_s = time.monotonic()
         service.is_resumed, service.is_attended = service in self._started, self._is_attended
         service.must_force = False
+        started = [each.settings for each in self._started]
+        service.must_replace = replaces_other_part(service.settings, started)
         try:
             await limited(service, "start", service.check(), CHECK_TIMEOUT_S)
             self._survivors.note_adoption(service)
@@ -703,10 +718,10 @@ class Runner:
         first_error, has_given_up = None, self._has_given_up
         has_survivor, has_failed_stop = bool(self._survivors.abandoned), False
         self._next_stop.cancel()
-        running = (each for each, state in self._started.items() if state is State.RUNNING)
-        self.trial.note_started([each.settings for each in running])
+        self.trial.note_started([each.settings for each in self._running])
         if not self._is_cut_off:  # the force-detach thaws by itself
-            await local_device.thaw(self._site)
+            if not self._is_only_unmounting:
+                await local_device.thaw(self._site)
             for each in filter(self._must_stop, other_mounts_among(self._started)):
                 await each.prepare_stop()
         for service in reversed(list(self._started)):
@@ -716,8 +731,10 @@ class Runner:
                 await asyncio.wait([self._cutting])
             has_failed = self._started[service] is State.FAILED
             self._enter(service, State.STOPPING)
-            service.is_outlived = has_survivor
-            if has_survivor:
+            # The mount that has taken a dropped one's directory needs its protection.
+            has_successor = is_around(service, directories_among(self._running))
+            service.is_outlived = has_survivor or has_successor
+            if service.is_outlived:
                 self._outlived.add(service)
             try:
                 await self._stop(service)
@@ -751,12 +768,23 @@ class Runner:
     async def _close_outlived(self) -> None:
         """Close the services that were outlived, unless a program may still run."""
         if self._started:
+            await self._close_dropped()
             return
         for service in list(self._survivors.lingering):
             self._survivors.note_stop(service, is_left=await service.is_left())
             self._save_leftovers()
         while self._outlived and not self._survivors.abandoned:
             await close_quietly(self._outlived.pop())
+
+    async def _close_dropped(self) -> None:
+        """Close the outlived services of former lists whose directories no program may need."""
+        if self._survivors.abandoned or any(map(is_program, self._in_doubt)):
+            return
+        needed = self._directories | directories_among(self.services)
+        for service in self._outlived - {*self.services, *self._started}:
+            if not is_around(service, needed):
+                await close_quietly(service)
+                self._outlived.discard(service)
 
     async def _stop(self, service: Service) -> None:
         """Stop one service. Raises ReplError."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
 from repl.node.supervisor.attachment_status import device_record
 
@@ -34,6 +35,8 @@ class Site:
     leader: str = ""
     #: The directory of each other volume that the services mount.
     other_mounts: Mapping[str, str] = field(default_factory=dict)
+    #: Once the volume has left the list: the monitor of the device that its services had.
+    last_monitor: ProcessId | None = None
 
     def of_other(self, volume: str, directory: str) -> Site:
         """Return the site of a volume that this one's services mount."""
@@ -58,6 +61,8 @@ class Site:
     def attachment(self) -> Record | None:
         """Return the record of the device on the local replica, or with `leader` of a holder's."""
         record = Folder(self.run, self.volume).load()
+        if record is not None and self.last_monitor not in (None, record.guardian):
+            return None  # someone else has attached the volume since
         if record is not None and self.leader:
             return record if record.holder or record.phase is Phase.ATTACHING else None
         return None if record is None or record.holder else record
@@ -65,4 +70,6 @@ class Site:
     def device(self) -> str:
         """Return the path of that device while it exists, or else ""."""
         record = device_record(self.run, self.volume)
+        if record is not None and self.last_monitor not in (None, record.guardian):
+            return ""
         return record.device if record and bool(record.holder) == bool(self.leader) else ""

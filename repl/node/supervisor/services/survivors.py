@@ -45,14 +45,17 @@ def without_data(entries: Iterable[E], listed: Sequence[E], missing: Collection[
     return [each for each in entries if is_program(each) and lacks_data(each)]
 
 
-def of_former_list(in_doubt: Sequence[E], abandoned: Iterable[E], listed: Sequence[E]) -> list[E]:
+def of_former_list(in_doubt: Sequence[E], known: Survivors[E], listed: Sequence[E]) -> list[E]:
     """Return the programs that a change of the list had to end, and may not have.
 
     Such a program would write beside its successor, or to a volume that has left the group.
     """
     dropped = [each for each in in_doubt if each not in listed]
-    keeps_volume = any(each.settings.kind in ("mount", "device") for each in dropped)
-    return list(filter(is_program, (*in_doubt, *abandoned) if keeps_volume else dropped))
+    if any(each.settings.kind in ("mount", "device") for each in dropped):
+        return list(filter(is_program, (*in_doubt, *known.abandoned)))
+    names = {each.settings.name for each in listed}
+    stuck = (each for each in known.abandoned if each not in known.lingering)
+    return [*filter(is_program, dropped), *(e for e in stuck if e.settings.name not in names)]
 
 
 class Survivors(Generic[E]):

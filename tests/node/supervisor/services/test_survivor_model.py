@@ -325,6 +325,22 @@ def test_changed_list_starts_once_the_program_has_ended_although_its_stop_still_
     assert asyncio.run(alive()) == ({"unit:a", "unit:c"}, [])
 
 
+def test_successor_does_not_start_beside_a_program_that_was_given_up(tmp_path):
+    async def alive():
+        world = World(0, tmp_path)
+        world.is_seen = world.is_held_open = True
+        await world.settle()
+        world.troubles = {("unit:b", "stop fails"), ("unit:b", "hangs")}
+        for _ in range(runner.RESTARTS_MAX + 1):
+            await world.look()
+            await world.settle()
+        world.runner.change(list(map(parse_service, [MOUNT, "unit:a", "unit:c"])))
+        await world.settle()
+        return world.alive
+
+    assert "unit:c" not in asyncio.run(alive())
+
+
 def test_restart_of_a_later_entry_ends_although_a_dropped_one_has_not_stopped(tmp_path):
     async def is_stop_due():
         world = World(0, tmp_path)

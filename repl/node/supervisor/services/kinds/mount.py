@@ -37,6 +37,7 @@ from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.offspring import Offspring
+from repl.node.supervisor.services.kinds.parts import shows_other_part
 from repl.node.supervisor.services.leftovers import Claim, claims_of_others, record_path
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
@@ -82,6 +83,14 @@ def _cover_of(site: Site, point: str) -> Mount | None:
     if any(each is None or Path(each.source).is_relative_to(point) for each in covers):
         return None
     return next((each for each in covers if each not in _mounts_of(site)), None)
+
+
+def _is_taken(site: Site, point: str) -> bool:
+    """Return whether an unmount of this path would hit something other than the volume."""
+    found, record = mounts.at(Host().mounts(), point), site.attachment()
+    if found is None or record is None or not record.device:
+        return False
+    return not stack.bottom(record.device).carries(found)
 
 
 def _other_user(site: Site, real: str) -> str:
@@ -203,7 +212,9 @@ class MountService(AttachedService):
         if hides_files:
             text = f"{self._directory} was not empty; the mount hides files that are not replicated"
             self._site.emit("MOUNT_HIDES_FILES", text, service=self.name)
-        if is_adopted and not self.is_resumed:
+        if is_adopted and self._has_other_part():
+            await self._replace()
+        elif is_adopted and not self.is_resumed:
             await self._apply_options()
         await self._grow()
 
@@ -216,6 +227,23 @@ class MountService(AttachedService):
             if error.code == "UNFORMATTED":
                 raise
             raise self._failed("start", error) from None
+
+    def _has_other_part(self) -> bool:
+        mount = mount_of(self._site)
+        is_seen = mount is not None and shows_other_part(mount, self.settings.options)
+        return is_seen or self.must_replace
+
+    async def _replace(self) -> None:
+        """Mount the part of the filesystem that the entry chooses, in place of another."""
+        why = f"{self._directory} shows another subvolume or subdirectory of {self._site.volume}"
+        if self.is_resumed:  # later services may run on it, and must stop first
+            raise self.failure("start", why)
+        try:
+            await self._unmount()
+        except ReplError as error:
+            advice = f"stop what uses {self._directory} on {self._site.node}"
+            raise self.failure("start", f"{why}, and stays: {error.why}", advice) from None
+        await self._mount()
 
     async def _apply_options(self) -> None:
         """Give the configured options to a mount that an operator has made."""
@@ -318,15 +346,17 @@ class MountService(AttachedService):
         return None
 
     async def _take_down(self) -> None:
-        is_covered = _cover_of(self._site, await self._real_point()) is not None
+        point = await self._real_point()
+        is_covered = _cover_of(self._site, point) is not None
         is_left = self._is_left() or self._has_left_directory() or is_covered
         self._point = ""
         # A filesystem that is lost or broken is of no use to its holders either.
         self.must_force |= not self._is_cut_off and (is_left or bool(await self._why_broken()))
+        has_no_mount = is_left or _is_taken(self._site, point)
         try:
             if self._is_cut_off:
                 await self._run_job(DetachVolume(self._site.volume, force=True))
-            elif is_left or not (await self._unmount()).get("detached"):
+            elif has_no_mount or not (await self._unmount()).get("detached"):
                 await self._run_job(DetachVolume(self._site.volume))
         except ReplError as error:
             if error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):

@@ -139,6 +139,9 @@ class OtherMountService(MountService):
 
     async def prepare_stop(self) -> None:
         """See to it that no later service hangs on the filesystem while it stops."""
+        # A stop that fails is repeated, and by then the volume may have another user.
+        if self.site.volume not in self._group.names and (record := self.site.attachment()):
+            self.site.last_monitor = record.guardian
         if not self._is_stuck():
             await local_device.thaw(self.site)
             return

@@ -39,6 +39,8 @@ class Service(ABC):
         self.has_lost_data = False
         #: The next `start` finds the service started, perhaps with later ones on top of it.
         self.is_resumed = False
+        #: A mount of a former list, with other files, is still in the way of the next `start`.
+        self.must_replace = False
         #: An operator has asked for the next `start`, so it may take time for maintenance.
         self.is_attended = False
         self._site = site
