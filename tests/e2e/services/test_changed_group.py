@@ -130,5 +130,5 @@ def test_set_fails_if_a_program_that_it_only_removes_does_not_stop(service, rest
     alpha = service.alpha
     install(service, "app", STUCK.replace("exit 1", 'test "$1" = monitor'))
     changed = alpha.ctl("set", "data", f"start={rest}")
-    assert changed.returncode == 6
+    assert changed.returncode == 5
     assert "app did not stop" in changed.stdout + changed.stderr
