@@ -333,3 +333,16 @@ def test_a_verify_from_before_the_deletion_does_not_hold_up_the_second_replica(s
     delete(alpha)
     ctl(alpha, "undelete", "db", "--from=alpha")
     wait_healthy(alpha, "db")
+
+
+def test_a_purge_names_the_copy_from_before_an_undelete_that_it_leaves(patient_nodes):
+    alpha, _beta, gamma = patient_nodes
+    damage_a_snapshot_on_alpha(patient_nodes)
+    delete(gamma)
+    ctl(gamma, "undelete", "db", "--from=alpha")
+    (note,) = ctl(gamma, "delete", "db", "--purge", "--confirm=db")["notes"]
+    assert "stays on beta" in note
+    (copy,) = ctl(alpha, *note.partition("replctl ")[2].split())["deleted"]
+
+    ctl(gamma, "delete", "db", "--purge", f"--id={copy['copy_id']}", "--confirm=db")
+    assert not kept_by(gamma)

@@ -13,7 +13,13 @@ from dataclasses import dataclass, field, replace
 
 from repl.cluster.catalogue.model.entries import NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
-from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth
+from repl.cluster.catalogue.model.wastebasket import (
+    DiscardCause,
+    Kept,
+    Worth,
+    is_purged,
+    succession,
+)
 from repl.cluster.catalogue.recovery import survivors
 from repl.messages.errors import Refused, UsageError
 
@@ -352,6 +358,16 @@ def nodes_with_other_copies(view: ClusterView, kept: Kept) -> list[str]:
         node for node, each in view.kept() if each.entry_id == kept.entry_id and each.id != kept.id
     }
     return sorted(others)
+
+
+def before_undelete(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
+    """Return the copies from before a volume's undelete, which its purge does not erase."""
+    return [
+        (node, kept)
+        for node, kept in view.kept()
+        if any(each.id == volume.id for each in succession(kept, view.catalogue)[1:])
+        and not is_purged(kept, view.catalogue)
+    ]
 
 
 def require_erasable(

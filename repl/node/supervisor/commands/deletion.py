@@ -87,9 +87,14 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         current = view.catalogue.current(entry)
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
-    _view, lags = await ordering.wait(participant, command.wait_s, lags_of)
+    view, lags = await ordering.wait(participant, command.wait_s, lags_of)
     is_last_reply = all(map(ordering.is_stuck, lags))
     notes = await participant.deletion_marker.notes_on(entry) if is_last_reply else []
+    if is_last_reply and command.purge:
+        notes = notes + [
+            f"A copy from before the undelete stays on {node}:  replctl list {kept.name} --deleted"
+            for node, kept in kept_copies.before_undelete(view, entry)
+        ]
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
 
 
