@@ -172,6 +172,10 @@ def _confirm_preview(
     """Prompt with the daemon's preview, and return the arguments. Raises NotConfirmed."""
     shown, arguments = _ask_what_is_lost(session, arguments)
     previews.confirm(asked.name, None, asked.confirming_command, lambda: describe(shown))
+    if not (asked.volume_id or asked.former_on):
+        named = _live_volume(request(session.client, commands.ClusterList()), asked.name, None)
+        if named and named["id"] != arguments["id"]:
+            raise outdated_answer(f"the volume {asked.name}")
     present, _ = _ask_what_is_lost(session, arguments)
     if not shown.covers(present):
         raise outdated_answer(f"the state of {asked.name}")

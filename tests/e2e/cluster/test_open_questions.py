@@ -290,3 +290,16 @@ def test_a_delayed_follow_keeps_what_the_standby_has_got_meanwhile(site, run_del
     run_delayed(alpha, ["backup", *follow], "restore-begin", meanwhile)
     kept = [name for name in steps.holders(alpha, "far") if name.startswith("before-restore")]
     assert [steps.read(alpha, f"far@{name}") for name in kept] == newer
+
+
+@pytest.mark.parametrize("event", ["rename", "delete"])
+def test_a_deletion_fails_if_its_name_has_passed_on(nodes, answer_late, event):
+    alpha, name = nodes["alpha"], f"passed-{event}"
+    make(nodes, name)
+    words = {"rename": f"{name}-aside", "delete": f"--confirm={name}"}
+
+    def meanwhile():
+        ctl(alpha, event, name, words[event])
+        make(nodes, name)
+
+    assert answer_late(alpha, ["delete", name], name, meanwhile) == NotConfirmed.exit_status
