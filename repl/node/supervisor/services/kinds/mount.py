@@ -32,6 +32,7 @@ from repl.attach.mount.mount import check_options
 from repl.attach.registry import folders
 from repl.config.services import ServiceSettings
 from repl.messages.errors import ReplError
+from repl.messages.steps import Advice, Step
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
@@ -173,7 +174,14 @@ class MountService(AttachedService):
         if other := _other_user(self._site, os.path.realpath(directory)):
             why = f"the services of {other} have not stopped, and may still write in {directory}"
             record = shlex.quote(str(record_path(self._site.run, other)))
-            advice = f"end their processes; if this error stays after that:  rm {record}"
+            advice = Advice(
+                Step(f"stop all processes of the services of {other}"),
+                Step(
+                    "if this error stays after that, delete their record",
+                    f"rm {record}",
+                    loses="what such a process still writes",
+                ),
+            )
             return self._unavailable(why, advice)
         return None
 
