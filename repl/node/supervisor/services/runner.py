@@ -898,6 +898,7 @@ class Runner:
         now_s = time.monotonic()
         self._restarts_s = [at for at in self._restarts_s if now_s - at < RESTARTS_SPAN_S]
         self._restarts_s.append(now_s)
+        self._stop_error = None  # a dropped entry's, which would let the start skip the stops
         error = service.failure("keep running", why)
         if self._reject_if_on_trial(service, error):
             self._restarts_s.pop()

@@ -357,6 +357,23 @@ def test_restart_of_a_later_entry_ends_although_a_dropped_one_has_not_stopped(tm
     assert not asyncio.run(is_stop_due())
 
 
+def test_a_hung_program_is_stopped_before_its_restart_although_another_stop_has_failed(tmp_path):
+    async def is_old_one_left():
+        world = World(0, tmp_path)
+        world.is_seen = False
+        await world.settle()
+        world.troubles = {("unit:b", "stop fails"), ("unit:a", "hangs")}
+        world.runner.change(list(map(parse_service, [MOUNT, "unit:a"])))
+        await world.settle()
+        world.by_hand.add("unit:a")  # only its end clears this
+        await world.look()
+        await world.settle()
+        assert "unit:a" in world.alive
+        return bool(world.by_hand)
+
+    assert not asyncio.run(is_old_one_left())
+
+
 def test_record_keeps_a_dropped_directory_of_a_survivor_through_a_restart(tmp_path):
     async def directories():
         world = World(0, tmp_path)
