@@ -252,6 +252,19 @@ def test_a_busy_mount_is_adopted_if_it_has_the_right_subvolume(btrfs):
     assert btrfs.take_starts() == ["volume", "old"]
 
 
+def test_a_mount_that_has_replaced_a_busy_one_survives_a_failed_switch(btrfs):
+    alpha = btrfs.alpha
+    with btrfs.busy():
+        alpha.ctl("set", "r0", f"start=[{btrfs.subvolume('new')}, {btrfs.app}]", "--background")
+        wait_for(lambda: "did not stop" in alpha.ctl("events", "r0").stdout, DEADLINE_S)
+    wait_services(alpha, "running")
+    wait_healthy(alpha, "r0")
+    assert btrfs.take_starts() == ["volume", "new"]
+    with btrfs.busy():
+        assert code_of(alpha, "switch", "r0", "--to", "beta") == "SWITCH_FAILED"
+        assert btrfs.take_starts() == ["volume", "new"]
+
+
 def test_a_switch_does_not_return_to_a_program_that_was_replaced(blank):
     blank.create(blank.mount, blank.app)
     blank.restart(blank.beta, has_etcd=False)

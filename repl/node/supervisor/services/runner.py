@@ -668,8 +668,8 @@ class Runner:
         began_s = time.monotonic()
         service.is_resumed, service.is_attended = service in self._started, self._is_attended
         service.must_force = False
-        started = [each.settings for each in self._started]
-        service.must_replace = replaces_other_part(service.settings, started)
+        replaced = [e for e in self._started if replaces_other_part(service.settings, e.settings)]
+        service.must_replace = bool(replaced)
         try:
             await limited(service, "start", service.check(), CHECK_TIMEOUT_S)
             self._survivors.note_adoption(service)
@@ -686,6 +686,8 @@ class Runner:
             if service in self.services and not self._reject_if_on_trial(service, error):
                 self._give_up(service, error)
             return False
+        for each in replaced:  # or a later start would take the new mount for theirs
+            self._enter(each, State.STOPPED)
         self._survivors.note_run(service)
         self._enter(service, State.RUNNING)
         self._emit("SERVICE_STARTED", f"{service.name} is started", service=service.name)

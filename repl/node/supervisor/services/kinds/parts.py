@@ -26,13 +26,13 @@ def shows_other_part(mount: Mount, options: str) -> bool:
     return PurePosixPath(mount.root) != PurePosixPath("/", *steps)
 
 
-def replaces_other_part(entry: ServiceSettings, started: Iterable[ServiceSettings]) -> bool:
+def replaces_other_part(entry: ServiceSettings, former: ServiceSettings) -> bool:
     """Return whether a mount that has not stopped has another part of the volume in this place.
 
     That shows even if the entry has no option, and so leaves the choice to the filesystem.
     """
-    same_point = (e for e in started if (e.volume, e.words) == (entry.volume, entry.words))
-    return any(each.kind == entry.kind and each.place != entry.place for each in same_point)
+    is_same_point = (former.volume, former.words) == (entry.volume, entry.words)
+    return is_same_point and former.kind == entry.kind and former.place != entry.place
 
 
 def _values(options: Iterable[str]) -> dict[str, str]:
