@@ -280,7 +280,8 @@ class CheckedReads:
             then(last)
             self._start_checks()
 
-        self._urgent.suspect(span, on_concluded, on_ended)
+        # A partial write could hide the damage during a wait. Once it is listed, the read waits.
+        self._urgent.suspect(span, on_concluded, on_ended, is_pressing=self._lists_unhealed)
 
     def _record(self, conclusion: Conclusion) -> None:
         self._state.reads.healed_blocks += conclusion.healed_blocks
@@ -288,6 +289,8 @@ class CheckedReads:
             if seen.damaged[seen.node_ids[0]]:
                 self._heals_listed_s = self._volume.now + RETRY_S
             self._on_seen(seen)
+        if self._lists_unhealed:
+            self._list(conclusion)
 
     def _revise(self, span: Span, conclusion: Conclusion) -> None:
         """Replace what is remembered of a span."""
@@ -301,11 +304,11 @@ class CheckedReads:
         is_told = unhealed.keys() <= self._unhealed.keys()
         self._forget(range(span[0], sum(span), BLOCK_BYTES))
         self._remember(unhealed, agreed, is_told=is_told)
-        if self._lists_unhealed:
-            self._list(unhealed, conclusion.seen_here)
 
-    def _list(self, unhealed: Mismatches, seen: Seen) -> None:
-        """List these blocks, so that no partial write or crash turns their damage into data."""
+    def _list(self, conclusion: Conclusion) -> None:
+        """List the unhealed blocks, so that no partial write or crash turns them into data."""
+        seen = conclusion.seen_here
+        unhealed = (at for at, it in conclusion.unhealed.items() if self._agreed.get(at) != it)
         damaged = blocks_of(seen.damaged[seen.node_ids[0]]).intersection(unhealed)
         new = [at for at in damaged if not overlapping(self._state.damaged, at, at + 1)]
         mask = mask_of(seen.start, [(at, 1) for at in new])

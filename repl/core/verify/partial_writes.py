@@ -34,11 +34,13 @@ class PartialWrites:
         state: VerifyState,
         results: Callable[[], Results],
         urgent: Urgent,
+        publish: Callable[[], None],
     ) -> None:
         self._volume = volume
         self._state = state
         self._results = results
         self._urgent = urgent
+        self._publish = publish
 
     def judge(self, span: Span) -> Verdict:
         """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
@@ -52,6 +54,7 @@ class PartialWrites:
         rests = self._rests_of(span)
 
         def on_healed(healed: Fetched) -> None:
+            self._publish()  # a replica refuses the write as long as its list has the block
             lost = (
                 _within(self._state.damaged, rests) if healed.is_interrupted else healed.unreadable
             )
@@ -64,6 +67,8 @@ class PartialWrites:
             else:
                 then(Verdict.PROCEED)
 
+        # If its heal fails, another replica refuses the write only if it knows of its damage.
+        self._publish()
         self._urgent.heal_for_write(self._damage_in(rests), on_healed)
 
     @property

@@ -51,6 +51,8 @@ class Aim:
     is_tentative: bool = False
     #: For a read's mismatch: heal, and change nothing else. It gets the result, not `seen`.
     on_concluded: Callable[[suspicion.Conclusion], None] | None = None
+    #: If a member is disconnected or does not answer, examine this replica alone at once.
+    is_pressing: bool = False
 
     @property
     def gives_up(self) -> bool:
@@ -100,8 +102,13 @@ class Pieces:
         """The reservations of the checks, oldest first, whether granted or not."""
         return [check.reservation for check in self._checks]
 
-    def check(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
-        """Compare a piece, and call `then` when the aim is reached or the check is interrupted."""
+    def check(
+        self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None], *, is_next: bool = False
+    ) -> None:
+        """Compare a piece, and call `then` when the aim is reached or the check is interrupted.
+
+        is_next: it is begun by the `then` of another check, and goes before the waiting writes.
+        """
 
         def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
@@ -114,7 +121,10 @@ class Pieces:
 
         check = self._kind(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now
-        self._writes.locks.reserve(check.reservation)
+        if is_next:
+            self._writes.locks.reserve_next(check.reservation)
+        else:
+            self._writes.locks.reserve(check.reservation)
 
     def abort(self) -> None:
         """End all checks, because the term has ended."""

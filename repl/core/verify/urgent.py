@@ -109,14 +109,19 @@ class Urgent:
         self._visit(spans, then, heals=True)
 
     def suspect(
-        self, span: Span, on_concluded: Callable[[Conclusion], None], then: Callable[[bool], None]
+        self,
+        span: Span,
+        on_concluded: Callable[[Conclusion], None],
+        then: Callable[[bool], None],
+        *,
+        is_pressing: bool,
     ) -> None:
         """Check a piece in which a read has met a mismatch, and heal it.
 
         `on_concluded` gets the result of each comparison: with three replicas there may be two.
         `then` learns whether the last of them has ended. It may be called at once.
         """
-        aim = Aim(heals=True, on_concluded=on_concluded)
+        aim = Aim(heals=True, on_concluded=on_concluded, is_pressing=is_pressing)
         self._check(span, aim, lambda outcome: then(outcome.is_complete), waits=True)
 
     def _visit(self, spans: list[Span], then: Callable[[Fetched], None], *, heals: bool) -> None:
@@ -185,6 +190,8 @@ class Urgent:
             self._list_unwritten(outcome)
             if outcome.is_complete:
                 then(outcome)
+            elif aim.is_pressing:
+                self._check_alone_next(span, aim, then)
             elif not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             else:
@@ -276,7 +283,9 @@ class Urgent:
             self._list_unwritten(outcome)
             # The peer declines until it has stored a promotion. Ask again at the next tick.
             is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
-            if is_interrupted and not outcome.error and volume.now < until_s:
+            if is_interrupted and aim.is_pressing:
+                self._check_alone_next(span, aim, then)
+            elif is_interrupted and not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             elif waits and not outcome.is_complete:
                 check_alone()
@@ -294,7 +303,7 @@ class Urgent:
             if link is not None and link.pair.check_term() and link.pair.is_leader:
                 self._on_started()
                 link.checks.check(span, aim, on_checked)
-            elif is_awaited and not volume.failed and not self._has_missed(link):
+            elif is_awaited and not volume.failed and not self._does_without(link, aim):
                 # A member reconnects, a resync starts or ends, or this node is being promoted.
                 self._postponed.append(attempt)
             else:
@@ -313,17 +322,27 @@ class Urgent:
 
         attempt()
 
+    def _check_alone_next(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
+        """Follow an interrupted check with one of this replica, before any write gets between."""
+        if self._alone.replicas.check_term():
+            self._on_started()
+            self._alone.check(span, aim, then, is_next=True)
+        else:
+            then(PieceOutcome())
+
     def _list_unwritten(self, outcome: PieceOutcome) -> None:
         """List the damage that a check has found before a write of its own has failed."""
         if outcome.error and outcome.seen is not None and any(outcome.seen.damaged.values()):
             self._on_seen(outcome.seen)
 
-    def _has_missed(self, link: Link | None) -> bool:
-        """Return whether a check need not wait for a peer, because an earlier check has.
+    def _does_without(self, link: Link | None, aim: Aim) -> bool:
+        """Return whether a check does not wait for a missing peer, as after an earlier one has.
 
         Such a peer can stay away for days, and one read may need hundreds of checks.
         """
-        return link is not None and link in self._missed and _is_missing(link)
+        if link is None or not _is_missing(link):
+            return False
+        return link in self._missed or aim.is_pressing
 
 
 def _is_missing(link: Link) -> bool:

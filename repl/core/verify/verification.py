@@ -108,7 +108,9 @@ class Verification(Feature):
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note)
-        writes.heals.healer = PartialWrites(volume, self.state, lambda: self.results, self.urgent)
+        writes.heals.healer = PartialWrites(
+            volume, self.state, lambda: self.results, self.urgent, partial(self._publish, 0.0)
+        )
         self._background = Background(volume, self.count_client_requests, self._note)
         self._forgotten = Forgotten(
             self._alone, self.count_client_requests, self._on_forgotten_checked
@@ -727,7 +729,7 @@ class Verification(Feature):
         """With three replicas, the count of bytes does not tell which of them was overwritten."""
         return bool(run.repaired_bytes) and self._volume.third is None
 
-    def _publish(self) -> None:
+    def _publish(self, send_interval_s: float = SEND_INTERVAL_S) -> None:
         """Send and store the results if they have changed, mere progress only at intervals."""
         volume, results = self._volume, self.results
         if _is_due(self._kept, results, volume.now - self._kept_s >= KEEP_INTERVAL_S):
@@ -739,7 +741,7 @@ class Verification(Feature):
             if link.sent_on != link.pair.peer.connection_number:
                 if not results.is_blank or link.is_heard:
                     self._send(link)
-            elif _is_due(link.sent, results, volume.now - link.sent_s >= SEND_INTERVAL_S):
+            elif _is_due(link.sent, results, volume.now - link.sent_s >= send_interval_s):
                 self._send(link)
 
     def _send(self, link: Link) -> None:

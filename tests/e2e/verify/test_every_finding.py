@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,9 +12,11 @@ import pytest
 
 from tests.e2e.disks.test_listed_damage import failing_disk_of
 from tests.e2e.disks.test_lost_blocks import AT, BLOCK, WITH_DIGESTS
+from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_damage import block_at, read, start_covered, switch, wait_cold, write
 from tests.e2e.verify.test_verify import damage, verify
 from tests.support import libnbd
+from tests.support.daemon import MIB, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
 
@@ -125,3 +128,38 @@ def test_a_read_lists_the_damage_that_the_secondary_cannot_overwrite() -> None:
         write_a_part(pair)
         switch(pair, pair.beta)
         assert read(pair.beta, AT) == block_at(AT)
+
+
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "frozen"])
+def test_a_strict_read_lists_the_damage_while_it_waits_for_the_peer(is_killed: bool) -> None:
+    strict = VolumeSpec("r0", 16 * MIB, ('read_check = "strict"',))
+    with Pair.make((strict,)) as pair, ThreadPoolExecutor(1) as pool:
+        start_covered(pair)
+        wait_cold(*pair.nodes)
+        damage(pair.alpha, AT)
+        silence, revive = (
+            (pair.beta.kill, pair.beta.start) if is_killed else (pair.beta.freeze, pair.beta.thaw)
+        )
+        with connected(pair.alpha) as reader:
+            silence()
+            pool.submit(reader.pread, BLOCK, AT)
+            time.sleep(1.5)  # the read is to meet its mismatch before the write comes
+            write_a_part(pair)
+            pool.shutdown()
+        revive()
+        pair.wait_in_sync()
+        switch(pair, pair.beta)
+        assert read(pair.beta, AT) == block_at(AT)
+
+
+def test_partial_writes_beside_a_running_heal_keep_the_connection() -> None:
+    places = [AT + number * BLOCK for number in range(0, 80, 2)]
+    with Pair.make((WITH_DIGESTS,)) as pair:
+        start_covered(pair)
+        for place in places:
+            damage(pair.beta, place)
+        verify(pair.alpha, exit_status=10)
+        verify(pair.alpha, "--heal", "--rate", "64K", "--background")
+        for place in places:
+            write(pair.alpha, place + 512, block_at(place)[512:1024])
+        assert "a part of a damaged block" not in pair.beta.log_text()

@@ -248,6 +248,24 @@ def a_partial_write_behind_the_check_of_a_verify_has_its_block_healed_first(pair
     expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
 
 
+@case
+def a_secondary_knows_what_a_running_verify_has_found_before_a_partial_write(pair: Pair) -> None:
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    pair.checker.plant(pair.secondary, AT, 1)
+    work_of(pair.secondary).refuses_repairs = True
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    core = pair.primary.core
+    order = VerifyOrder(offset=AT, length=8 * BLOCK_BYTES, rate_bytes_per_s=BLOCK_BYTES)
+    pair.primary.command(actions.StartVerify(order), lambda _verdict: None)
+    pair.until(lambda: core.parts.writes.locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    client.submit(write)
+    pair.until(lambda: write.ended is not None)
+    is_hidden = disk_of(pair.secondary).flaws and not pair.secondary.core.coverage.condemned.ranges
+    expect(not is_hidden, Rule.READ_DAMAGE, "the write hides the damage")
+
+
 def begin_write(pair: Pair, offset: int, kind: OpKind = OpKind.WRITE) -> None:
     """Return when a write has uncovered its block, and waits for its intent."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
@@ -356,6 +374,48 @@ def strict_fails_a_mismatch_without_a_peer(pair: Pair) -> None:
 def strict_lists_a_mismatch_without_a_peer(pair: Pair) -> None:
     _fail_a_strict_read(pair)
     expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "a partial write would hide it")
+
+
+def _write_a_part_behind_a_strict_read(pair: Pair, silence_peer: Callable[[], None]) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    pair.checker.plant(pair.primary, AT, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    silence_peer()
+    reading = Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False)
+    client.submit(reading)
+    pair.scenario.run(0.3)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    client.submit(write)
+    pair.until(lambda: write.ended is not None and reading.ended is not None)
+    expect(not write.acked, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def strict_lists_a_mismatch_before_it_waits_for_the_peer(pair: Pair) -> None:
+    def disconnect() -> None:
+        pair.secondary.crash()
+        pair.until(lambda: not pair.primary.core.state.peers[pair.secondary.name].connected)
+
+    _write_a_part_behind_a_strict_read(pair, disconnect)
+
+
+@case
+def strict_lists_a_mismatch_whose_peer_does_not_answer(pair: Pair) -> None:
+    _write_a_part_behind_a_strict_read(pair, lambda: pair.world.network.stall(*pair.world.names))
+
+
+@case
+def a_strict_read_gets_its_block_from_a_peer_that_is_back_in_time(pair: Pair) -> None:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.secondary.crash()
+    pair.until(lambda: not pair.primary.core.state.peers[pair.secondary.name].connected)
+    pair.secondary.start()
+    read(pair.scenario)
+    expect(not pair.checker.reached["read lost"], Rule.READ_DAMAGE, "it fails")
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect_healed(pair.primary)
 
 
 @case

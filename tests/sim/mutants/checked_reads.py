@@ -144,7 +144,19 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "strict-lists-no-mismatch",
         "strict_lists_a_mismatch_without_a_peer",
-        Edit("CheckedReads._revise", "self._lists_unhealed", "False"),
+        Edit("CheckedReads._record", "self._lists_unhealed", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "strict-waits-with-an-unlisted-mismatch",
+        "strict_lists_a_mismatch_before_it_waits_for_the_peer",
+        Edit("CheckedReads._start", "is_pressing=self._lists_unhealed", "is_pressing=False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "write-gets-between-an-interrupted-check-and-the-next",
+        "strict_lists_a_mismatch_whose_peer_does_not_answer",
+        Edit("Urgent._check_alone_next", "is_next=True", "is_next=False"),
         Rule.READ_DAMAGE,
     ),
     _bug(
