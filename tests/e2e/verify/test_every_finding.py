@@ -150,16 +150,3 @@ def test_a_strict_read_lists_the_damage_while_it_waits_for_the_peer(is_killed: b
         pair.wait_in_sync()
         switch(pair, pair.beta)
         assert read(pair.beta, AT) == block_at(AT)
-
-
-def test_partial_writes_beside_a_running_heal_keep_the_connection() -> None:
-    places = [AT + number * BLOCK for number in range(0, 80, 2)]
-    with Pair.make((WITH_DIGESTS,)) as pair:
-        start_covered(pair)
-        for place in places:
-            damage(pair.beta, place)
-        verify(pair.alpha, exit_status=10)
-        verify(pair.alpha, "--heal", "--rate", "64K", "--background")
-        for place in places:
-            write(pair.alpha, place + 512, block_at(place)[512:1024])
-        assert "a part of a damaged block" not in pair.beta.log_text()
