@@ -89,12 +89,23 @@ class Trio(Replicas):
         else:
             self._pairs[place - 1].ask(request, on_result, is_remote=True)
 
-    def ask_all(self, request: VerifyRequest, then: Callable[[list[VerifyResult]], None]) -> None:
-        """Ask each replica, and call `then` with the results in the order of their places."""
+    def ask_all(
+        self,
+        request: VerifyRequest,
+        then: Callable[[list[VerifyResult]], None],
+        on_two: Callable[[dict[int, VerifyResult]], None] = lambda _results: None,
+    ) -> None:
+        """Ask each replica, and call `then` with the results in the order of their places.
+
+        `on_two` gets the first two results that are not declined, by place.
+        """
         results: dict[int, VerifyResult] = {}
 
         def collect(place: int, result: VerifyResult) -> None:
             results[place] = result
+            answers = {at: each for at, each in results.items() if not each.is_declined}
+            if place in answers and len(answers) == 2:
+                on_two(answers)
             if len(results) == len(PLACES):
                 then([results[each] for each in PLACES])
 

@@ -15,7 +15,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import Span
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.verify.pieces import Aim, Check, PieceOutcome
-from repl.core.verify.proof import TrioProof, beyond_doubt, judge_three, stored_form
+from repl.core.verify.proof import TrioProof, beyond_doubt, judge, judge_three, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import VerifyRequest, VerifyStep, span_bytes
 from repl.core.verify.trio import HERE, PLACES, Trio
@@ -49,7 +49,22 @@ class TrioCheck(Check):
 
     def _compare(self) -> None:
         if not self.is_over:
-            self._trio.ask_all(self._examination(), self._on_compared)
+            self._trio.ask_all(self._examination(), self._on_compared, self._on_two_answered)
+
+    def _on_two_answered(self, answers: dict[int, VerifyResult]) -> None:
+        """Add what two replicas prove to `healable`, because the third may never answer."""
+        if self.is_over or HERE not in answers:
+            return
+        other = max(answers)
+        proof = judge(answers[HERE], answers[other], is_in_sync=True)
+        blocks = proof.damaged_here & proof.good_there | proof.damaged_there & proof.good_here
+        node_ids = self._trio.node_ids[HERE], self._trio.node_ids[other]
+        seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(blocks))
+        for node_id, damaged in zip(
+            node_ids, (proof.damaged_here, proof.damaged_there), strict=True
+        ):
+            seen.damaged[node_id] = self._spans(damaged)
+        self.healable += map(seen.within, self._spans(blocks & ~self._chosen))
 
     def _on_compared(self, answers: list[VerifyResult]) -> None:
         if not self._goes_on(*answers):

@@ -6,6 +6,7 @@ The tests share one cluster. Each has a volume of its own.
 import os
 import random
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -75,6 +76,24 @@ def test_damage_on_the_follower_and_on_the_primary_is_named_and_healed(nodes):
     healed = ctl(follower, "verify", "rotten", "--heal")
     assert healed["complete"] and healed["run"]["repaired_bytes"] == 2 * BLOCK_BYTES
     assert_all_hold(nodes, "rotten", DATA)
+
+
+@pytest.mark.parametrize("silent", ["secondary", "follower"])
+def test_a_partial_write_hides_no_damage_while_a_read_waits_for_one_of_three(nodes, silent):
+    name = f"silent-{silent}"
+    roles = create_with_digests(nodes, name)
+    frozen, good = getattr(roles, silent), DATA[FIRST : FIRST + BLOCK_BYTES]
+    rot(nodes, name, roles.primary, FIRST)
+    with connected(roles.primary, name) as reader, ThreadPoolExecutor(1) as pool:
+        frozen.freeze()
+        try:
+            reading = pool.submit(reader.pread, BLOCK_BYTES, FIRST)
+            time.sleep(1.5)  # the read is to meet its mismatch before the write comes
+            write(roles.primary, name, good[512:1024], FIRST + 512)
+            assert reading.result() == good
+        finally:
+            frozen.thaw()
+    assert_all_hold(nodes, name, DATA)
 
 
 def test_the_only_good_copy_on_the_follower_is_named_served_and_heals_the_members(nodes):

@@ -215,6 +215,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _of_three(
+        "a-silent-replica-voids-the-proof-of-the-other-two",
+        "a_read_finds_its_damage_although_the_follower_is_silent",
+        Edit("TrioCheck._compare", ", self._on_two_answered", ""),
+        Rule.READ_DAMAGE,
+    ),
+    _of_three(
         "two-of-three-condemn-a-read",
         "a_read_is_served_while_the_only_good_copy_is_away",
         Edit("Check._conclude", " and not replicas.lacks_a_replica", ""),

@@ -312,6 +312,42 @@ def a_partial_write_behind_a_heal_spares_the_good_copy_on_the_absent_follower(
     expect(not write.acked, Rule.READ_DAMAGE, "the write hides the damage of both members")
 
 
+def _write_a_part_behind_a_check(three: Damaged, silent: Node, begin: Callable[[], None]) -> None:
+    """Have the write wait for a check to which one node never answers."""
+    client = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(three.a)
+    write = Op(three.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    three.world.network.stall(silent.name)
+    begin()
+    three.until(lambda: three.a.core.parts.writes.locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    client.submit(write)
+    three.until(lambda: write.ended is not None, 60.0)
+    expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
+    flawed = [node.name for node in three.nodes if disk_of(node).flaws]
+    expect(not flawed, Rule.READ_DAMAGE, f"the write hides the damage on {flawed}")
+
+
+@case
+def a_read_finds_its_damage_although_the_follower_is_silent(three: Damaged) -> None:
+    check_reads(three.a, ReadCheck.HEAL)
+    three.rot(three.a)
+    reader = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
+    reader.attach_to(three.a)
+    reading = Op(three.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False)
+    _write_a_part_behind_a_check(three, three.c, lambda: reader.submit(reading))
+
+
+@case
+def a_check_finds_the_secondarys_damage_although_the_follower_is_silent(three: Damaged) -> None:
+    three.rot(three.b)
+    urgent = three.a.core.verification.urgent
+
+    def check() -> None:
+        three.a.turn(lambda: urgent.fetch([(AT, BLOCK_BYTES)], lambda _fetched: None))
+
+    _write_a_part_behind_a_check(three, three.c, check)
+
+
 @case
 def a_verify_says_that_the_follower_was_away(three: Damaged) -> None:
     three.lose_follower()
