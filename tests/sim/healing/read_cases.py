@@ -266,6 +266,25 @@ def a_secondary_knows_what_a_running_verify_has_found_before_a_partial_write(pai
     expect(not is_hidden, Rule.READ_DAMAGE, "the write hides the damage")
 
 
+@case
+def a_secondary_knows_of_a_heal_before_the_partial_write_that_follows(pair: Pair) -> None:
+    """With the block still on its list, it could refuse the write and end the connection."""
+    pair.checker.plant(pair.secondary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    order = VerifyOrder(offset=AT + BLOCK_BYTES, rate_bytes_per_s=BLOCK_BYTES)
+    pair.primary.command(actions.StartVerify(order), lambda _verdict: None)
+    verification = pair.secondary.core.verification
+    pair.until(lambda: verification.results.running)
+    assert verification.state.damaged
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    client.submit(write)
+    pair.until(lambda: write.ended is not None)
+    assert verification.results.running
+    expect(not verification.state.damaged, Rule.ACCUSED, "the healed block is still listed")
+
+
 def begin_write(pair: Pair, offset: int, kind: OpKind = OpKind.WRITE) -> None:
     """Return when a write has uncovered its block, and waits for its intent."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))

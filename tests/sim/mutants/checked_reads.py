@@ -148,6 +148,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "a-partial-write-overtakes-the-news-of-its-heal",
+        "a_secondary_knows_of_a_heal_before_the_partial_write_that_follows",
+        Edit("PartialWrites.heal", "self._publish()  # a replica", "pass  # a replica"),
+        Rule.ACCUSED,
+    ),
+    _bug(
         "strict-waits-with-an-unlisted-mismatch",
         "strict_lists_a_mismatch_before_it_waits_for_the_peer",
         Edit("CheckedReads._start", "is_pressing=self._lists_unhealed", "is_pressing=False"),
