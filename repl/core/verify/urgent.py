@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
@@ -18,6 +19,9 @@ from repl.core.verify.links import Link, Links
 from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
 from repl.core.verify.suspicion import Conclusion
+
+#: How often a pressing check of this replica alone is repeated ahead of the waiting writes.
+REPEATS_MAX: Final = 3
 
 
 class Urgent:
@@ -191,7 +195,7 @@ class Urgent:
             if outcome.is_complete:
                 then(outcome)
             elif aim.is_pressing:
-                self._check_alone_next(span, aim, then)
+                self._check_alone(span, aim, then, is_next=True)
             elif not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             else:
@@ -284,7 +288,7 @@ class Urgent:
             # The peer declines until it has stored a promotion. Ask again at the next tick.
             is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
             if is_interrupted and aim.is_pressing:
-                self._check_alone_next(span, aim, then)
+                self._check_alone(span, aim, then, is_next=True)
             elif is_interrupted and not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             elif waits and not outcome.is_complete:
@@ -314,19 +318,36 @@ class Urgent:
         def check_alone() -> None:
             # A resync must not leave a block out before its target has been asked, and told.
             needs_peer = aim.gives_up and pair is not None and pair.is_resync_with_digests
-            if waits and not needs_peer and self._alone.replicas.check_term():
-                self._on_started()
-                self._alone.check(span, aim, then)
+            if waits and not needs_peer:
+                self._check_alone(span, aim, then)
             else:
                 then(PieceOutcome())
 
         attempt()
 
-    def _check_alone_next(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
-        """Follow an interrupted check with one of this replica, before any write gets between."""
+    def _check_alone(
+        self,
+        span: Span,
+        aim: Aim,
+        then: Callable[[PieceOutcome], None],
+        *,
+        is_next: bool = False,
+        repeats: int = REPEATS_MAX,
+    ) -> None:
+        """Check this replica alone. With `is_next`, no write gets between the last check and this.
+
+        The loss of the peer also changes the generation, which can interrupt a pressing check.
+        """
+
+        def on_checked(outcome: PieceOutcome) -> None:
+            if aim.is_pressing and not outcome.is_complete and repeats and self._volume.is_primary:
+                self._check_alone(span, aim, then, is_next=True, repeats=repeats - 1)
+            else:
+                then(outcome)
+
         if self._alone.replicas.check_term():
             self._on_started()
-            self._alone.check(span, aim, then, is_next=True)
+            self._alone.check(span, aim, on_checked, is_next=is_next)
         else:
             then(PieceOutcome())
 

@@ -425,6 +425,32 @@ def strict_lists_a_mismatch_whose_peer_does_not_answer(pair: Pair) -> None:
 
 
 @case
+def strict_lists_a_mismatch_although_the_generation_changes(pair: Pair) -> None:
+    """The disk is so slow that the primary continues alone before it has read the block again."""
+    primary = pair.primary
+    check_reads(primary, ReadCheck.STRICT)
+    pair.checker.plant(primary, AT, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(primary)
+    pair.world.network.stall(*pair.world.names)
+    client.submit(Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False))
+    pair.scenario.run(0.3)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    client.submit(write)
+    client.submit(Op(pair.world.next_version(), OpKind.WRITE, 0, BLOCK_BYTES, False))
+    pair.scenario.run(0.3)
+    primary.held.add("reads")
+    commits = primary.core.state.commits
+    former_id = commits.generation_id
+    pair.secondary.crash()
+    pair.until(lambda: commits.generation_id != former_id)
+    pair.scenario.run(0.3)
+    primary.release()
+    pair.until(lambda: write.ended is not None)
+    expect(not write.acked, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
 def a_strict_read_gets_its_block_from_a_peer_that_is_back_in_time(pair: Pair) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)
     pair.checker.plant(pair.primary, AT, 1)

@@ -162,7 +162,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "write-gets-between-an-interrupted-check-and-the-next",
         "strict_lists_a_mismatch_whose_peer_does_not_answer",
-        Edit("Urgent._check_alone_next", "is_next=True", "is_next=False"),
+        Edit("Urgent._check_alone", "is_next=is_next", "is_next=False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-new-generation-ends-a-pressing-check",
+        "strict_lists_a_mismatch_although_the_generation_changes",
+        Edit("Urgent._check_alone", "if aim.is_pressing and", "if False and"),
         Rule.READ_DAMAGE,
     ),
     _bug(
