@@ -5,20 +5,27 @@ from __future__ import annotations
 import contextlib
 
 from repl.api.client import Client
-from repl.backup.restoring.lost import dependent_peers, has_lost_data
+from repl.backup.restoring.lost import dependent_peers, has_lost_data, lacks_intact_replica
 from repl.cli.output import write_words
 from repl.messages.errors import ReplError
 from repl.messages.sanitize import one_line
 
 
 def warn_of_undo(client: Client, volume: str) -> bool:
-    """Warn if the volume has lost blocks, which the snapshot for an undo then lacks too."""
-    if has_lost := has_lost_data(client, volume):
+    """Warn if the snapshot for an undo may lack lost or damaged blocks. Return whether it may."""
+    if has_lost_data(client, volume):
         write_words(
             f"Warning: {volume} has lost data, so no rollback can undo this. "
             "Its other present data can still be copied from a snapshot."
         )
-    return has_lost
+        return True
+    if lacks_intact_replica(client, volume):
+        write_words(
+            f"Warning: {volume} has damaged blocks, so you may be unable to undo this. "
+            f"Heal them first, with all replicas in sync:  replctl verify {volume} --heal"
+        )
+        return True
+    return False
 
 
 def way_back(volume: str, undo: str, has_lost: bool) -> str:

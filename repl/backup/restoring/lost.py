@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import LostShow, StoreList
-from repl.api.replicas import other_replicas
+from repl.api.replicas import are_all_in_sync, other_replicas
 from repl.api.status import read_volume
 from repl.messages.errors import ReplError
 
@@ -159,6 +159,17 @@ def has_lost_data(client: Client, volume: str) -> bool:
     """Return whether the volume has lost blocks, which a new snapshot would lack too."""
     found = read_volume(client.volume(volume)).get("verify")
     return bool(found and found["lost_bytes"])
+
+
+def lacks_intact_replica(client: Client, volume: str) -> bool:
+    """Return whether listed damage may leave a new snapshot without an intact copy."""
+    status = read_volume(client.volume(volume))
+    if not (found := status.get("verify")):
+        return False
+    damaged = {node for node, damage in found["damage"].items() if damage["damaged_bytes"]}
+    others = {each["name"] for each in other_replicas(status)}
+    is_damaged_here = bool(damaged - others)
+    return is_damaged_here and (others <= damaged or not are_all_in_sync(status))
 
 
 def dependent_peers(client: Client, volume: str) -> list[str]:

@@ -139,6 +139,29 @@ def test_damage_that_both_nodes_save_stays_unreadable_after_a_crash(served):
     assert found["damaged_snapshots"] == [{"name": "old", "damaged_on": n} for n in steps.BOTH]
 
 
+def test_a_rollback_offers_no_undo_while_listed_damage_can_spoil_every_copy(served):
+    alpha, beta = served.nodes
+
+    def offers_undo():
+        done = alpha.ctl("snapshot", "rollback", "r0", "old", "--confirm", "r0")
+        assert done.returncode == 0, done.stderr
+        return "replctl snapshot rollback" in done.stdout + done.stderr
+
+    fill(served)
+    steps.create(alpha, "old")
+    damage(alpha, ONE)
+    verify(alpha, exit_status=10)
+    assert offers_undo()
+    beta.stop()
+    alpha.wait_alone()
+    assert not offers_undo()
+    beta.start()
+    served.wait_in_sync()
+    damage(beta, OTHER)
+    verify(alpha, exit_status=10)
+    assert not offers_undo()
+
+
 @pytest.mark.parametrize("rotten", ["alpha", "beta"])
 def test_a_verify_lists_damaged_snapshots_and_a_heal_replaces_them(served, rotten):
     alpha, beta = served.nodes
