@@ -270,7 +270,8 @@ CODES = {
         error="A handshake with the peer is in progress.", remedy=TEMPLATES["changing"]
     ),
     "VOLUME_BUSY": Code(
-        error="A role change, the creation or the deletion of this volume is in progress.",
+        error="A role change, the creation or the deletion of this volume is in progress. "
+        "Or its services have changed during the snapshot for a backup.",
         remedy=TEMPLATES["changing"],
     ),
     "PROMOTE_SETTLING": Code(
