@@ -47,6 +47,8 @@ def against_writes(parts: Parts) -> Decline | None:
         return Decline.MEMBER
     if writes.slots.waiting:
         return Decline.INTENT_SLOTS
+    if writes.heals.suspected:
+        return Decline.DAMAGE
     return _against_changes(volume)
 
 

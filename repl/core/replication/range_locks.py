@@ -138,11 +138,6 @@ class RangeLocks:
         if self.lock(reservation):
             self._grant(reservation)
 
-    def reserve_next(self, reservation: Reservation) -> None:
-        """Queue a reservation before all that wait. The caller's next `release` can grant it."""
-        granted = [entry for entry in self.blocked if entry in self.overtaking]
-        self.blocked.insert(len(granted), reservation)
-
     def overtake(self, reservation: Reservation) -> None:
         """Grant a queued reservation now. `verify/overtaking.py` decides when that is safe."""
         if reservation not in self.blocked:

@@ -104,7 +104,7 @@ class ClientWrites:
         write = Write(op, kind, offset, length, fua)
         if self.freezes.is_frozen:
             self.freezes.hold(self._as_held(write))
-        elif self._volume.listed or self._volume.coverage.condemned.ranges:
+        elif self._volume.listed or self._volume.coverage.condemned.ranges or self.heals.suspected:
             self._on_verdict(write, self.heals.judge(write))
         elif self.locks.lock(write):
             self._begin(write)

@@ -243,18 +243,24 @@ class CheckedReads:
                 read.attempts += None not in ended
                 again()
 
-        self._queue += [(span, on_checked) for span in spans]
+        for span in spans:
+            self._enqueue(span, on_checked)
         self._start_checks()
 
     def _check_unawaited(self, blocks: Iterable[int]) -> None:
         for span in self._pieces_around(blocks):
             if span not in self._unawaited and len(self._unawaited) < 2 * RETRIED_MAX:
                 self._unawaited.add(span)
-                self._queue.append((span, partial(self._on_unawaited_ended, span)))
+                self._enqueue(span, partial(self._on_unawaited_ended, span))
         self._start_checks()
 
     def _on_unawaited_ended(self, span: Span, _conclusion: Conclusion | None) -> None:
         self._unawaited.remove(span)
+
+    def _enqueue(self, span: Span, then: Callable[[Conclusion | None], None]) -> None:
+        # A check has no reservation while it waits for its turn, for a peer or for a new term.
+        self._writes.heals.suspect(span)
+        self._queue.append((span, then))
 
     def _start_checks(self) -> None:
         if self._is_starting:
@@ -278,9 +284,10 @@ class CheckedReads:
                 self._revise(span, last)
             self._running -= 1
             then(last)
+            self._writes.heals.end_suspicion(span)
             self._start_checks()
 
-        # A partial write could hide the damage during a wait. Once it is listed, the read waits.
+        # A crash could hide the damage during a wait. Once it is listed, the read waits.
         self._urgent.suspect(span, on_concluded, on_ended, is_pressing=self._lists_unhealed)
 
     def _record(self, conclusion: Conclusion) -> None:

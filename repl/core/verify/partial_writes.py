@@ -44,14 +44,14 @@ class PartialWrites:
 
     def judge(self, span: Span) -> Verdict:
         """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
-        if self._damage_in(self._rests_of(span)) and self._volume.coverage.is_on:
+        if self._damage_in(self.rests_of(span)) and self._volume.coverage.is_on:
             return Verdict.HEAL_FIRST
         return Verdict.PROCEED
 
     def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
         """Heal the blocks for that write. `then` gets `PROCEED` or `REJECT`, perhaps at once."""
         offset, length = span
-        rests = self._rests_of(span)
+        rests = self.rests_of(span)
 
         def on_healed(healed: Fetched) -> None:
             self._publish()  # a replica refuses the write as long as its list has the block
@@ -76,7 +76,7 @@ class PartialWrites:
         record = self._volume.record
         return bool(record.lineage and record.generation.rollback_to)
 
-    def _rests_of(self, span: Span) -> list[tuple[int, int]]:
+    def rests_of(self, span: Span) -> list[tuple[int, int]]:
         """Return (start, end) of the parts of its first and last block that a write leaves."""
         volume = self._volume
         offset, length = span

@@ -102,13 +102,8 @@ class Pieces:
         """The reservations of the checks, oldest first, whether granted or not."""
         return [check.reservation for check in self._checks]
 
-    def check(
-        self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None], *, is_next: bool = False
-    ) -> None:
-        """Compare a piece, and call `then` when the aim is reached or the check is interrupted.
-
-        is_next: it is begun by the `then` of another check, and goes before the waiting writes.
-        """
+    def check(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
+        """Compare a piece, and call `then` when the aim is reached or the check is interrupted."""
 
         def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
@@ -121,10 +116,7 @@ class Pieces:
 
         check = self._kind(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now
-        if is_next:
-            self._writes.locks.reserve_next(check.reservation)
-        else:
-            self._writes.locks.reserve(check.reservation)
+        self._writes.locks.reserve(check.reservation)
 
     def abort(self) -> None:
         """End all checks, because the term has ended."""
@@ -142,7 +134,8 @@ class Pieces:
         """
         volume = self._volume
         held_s = volume.now - min(self._checks.values(), default=volume.now)
-        factor = 1 if self._writes.locks.has_blocked_write else SYNC_TIMEOUT_FACTOR
+        holds_a_write = self._writes.locks.has_blocked_write or self._writes.heals.awaits_check
+        factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
             self.replicas.end_term()
 

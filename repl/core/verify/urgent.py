@@ -20,7 +20,7 @@ from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
 from repl.core.verify.suspicion import Conclusion
 
-#: How often a pressing check of this replica alone is repeated ahead of the waiting writes.
+#: How often a pressing check of this replica alone is repeated after an interruption.
 REPEATS_MAX: Final = 3
 
 
@@ -195,7 +195,7 @@ class Urgent:
             if outcome.is_complete:
                 then(outcome)
             elif aim.is_pressing:
-                self._check_alone(span, aim, then, is_next=True)
+                self._check_alone(span, aim, then)
             elif not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             else:
@@ -288,7 +288,7 @@ class Urgent:
             # The peer declines until it has stored a promotion. Ask again at the next tick.
             is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
             if is_interrupted and aim.is_pressing:
-                self._check_alone(span, aim, then, is_next=True)
+                self._check_alone(span, aim, then)
             elif is_interrupted and not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
             elif waits and not outcome.is_complete:
@@ -331,23 +331,22 @@ class Urgent:
         aim: Aim,
         then: Callable[[PieceOutcome], None],
         *,
-        is_next: bool = False,
         repeats: int = REPEATS_MAX,
     ) -> None:
-        """Check this replica alone. With `is_next`, no write gets between the last check and this.
+        """Check this replica alone.
 
         The loss of the peer also changes the generation, which can interrupt a pressing check.
         """
 
         def on_checked(outcome: PieceOutcome) -> None:
             if aim.is_pressing and not outcome.is_complete and repeats and self._volume.is_primary:
-                self._check_alone(span, aim, then, is_next=True, repeats=repeats - 1)
+                self._check_alone(span, aim, then, repeats=repeats - 1)
             else:
                 then(outcome)
 
         if self._alone.replicas.check_term():
             self._on_started()
-            self._alone.check(span, aim, on_checked, is_next=is_next)
+            self._alone.check(span, aim, on_checked)
         else:
             then(PieceOutcome())
 

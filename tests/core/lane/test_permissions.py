@@ -47,6 +47,7 @@ AGAINST_CHANGES = [
     ("state.gate.is_closed", True, Decline.SNAPSHOT),
 ]
 AGAINST_WRITES = [
+    ("parts.writes.heals.suspected", ["a span"], Decline.DAMAGE),
     ("state.is_changing_generation", True, Decline.GENERATION),
     ("parts.writes.replies._may_acknowledge", lambda: False, Decline.GENERATION),
     ("parts.writes.replies.marked_ahead", 7, Decline.GENERATION),

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -12,6 +13,8 @@ from repl.api.client import Client
 from repl.backup.access import resolve
 from repl.backup.restoring.apply import Target, apply
 from repl.backup.taking.snapshot import SnapshotSource
+from repl.core.verify.checked_reads import CHECKS_MAX
+from repl.core.verify.pieces import PIECE_BYTES
 from repl.disk.replica.digests import TABLE_BYTES, TABLES_OFFSET
 from tests.e2e.disks.test_listed_damage import remove_digest_file, restart_alpha_alone_after
 from tests.e2e.disks.test_lost_blocks import WITHOUT_DIGESTS
@@ -123,6 +126,30 @@ def test_a_read_gets_no_damage_from_under_a_zeroing_that_waits_for_the_peer(smal
             while client.aio_in_flight():
                 client.poll(-1)
     assert buffer.to_bytearray() in (block_at(UNSAMPLED), bytes(BLOCK))
+
+
+@slow
+@default_cache_only
+@pytest.mark.parametrize("mode", ["heal", "strict"])
+def test_a_partial_write_hides_no_mismatch_whose_check_waits_for_its_turn(small_pair, mode):
+    alpha, beta = small_pair.nodes
+    set_read_check(small_pair, mode)
+    start_covered(small_pair)
+    wait_cold(alpha, beta)
+    last = UNSAMPLED + CHECKS_MAX * PIECE_BYTES
+    for offset in range(UNSAMPLED, last + 1, PIECE_BYTES):
+        damage(alpha, offset)
+    with ThreadPoolExecutor(2) as pool:
+        beta.freeze()
+        try:
+            reading = pool.submit(read, alpha, UNSAMPLED, last + BLOCK - UNSAMPLED)
+            time.sleep(0.5)  # the read is to meet its mismatches before the write comes
+            writing = pool.submit(write, alpha, last + 3072, block_at(last)[3072:3584])
+            time.sleep(0.5)
+        finally:
+            beta.thaw()
+        writing.result()
+        assert reading.result() == DATA[UNSAMPLED : last + BLOCK]
 
 
 def punch_hole(backing, offset):

@@ -395,7 +395,9 @@ def strict_lists_a_mismatch_without_a_peer(pair: Pair) -> None:
     expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "a partial write would hide it")
 
 
-def _write_a_part_behind_a_strict_read(pair: Pair, silence_peer: Callable[[], None]) -> None:
+def _write_a_part_behind_a_strict_read(
+    pair: Pair, silence_peer: Callable[[], None], before_write: Callable[[], None] = lambda: None
+) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)
     pair.checker.plant(pair.primary, AT, 1)
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
@@ -404,6 +406,7 @@ def _write_a_part_behind_a_strict_read(pair: Pair, silence_peer: Callable[[], No
     reading = Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False)
     client.submit(reading)
     pair.scenario.run(0.3)
+    before_write()
     write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
     client.submit(write)
     pair.until(lambda: write.ended is not None and reading.ended is not None)
@@ -416,7 +419,10 @@ def strict_lists_a_mismatch_before_it_waits_for_the_peer(pair: Pair) -> None:
         pair.secondary.crash()
         pair.until(lambda: not pair.primary.core.state.peers[pair.secondary.name].connected)
 
-    _write_a_part_behind_a_strict_read(pair, disconnect)
+    def expect_listed() -> None:
+        expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "a crash would hide the damage")
+
+    _write_a_part_behind_a_strict_read(pair, disconnect, expect_listed)
 
 
 @case
@@ -434,10 +440,11 @@ def strict_lists_a_mismatch_although_the_generation_changes(pair: Pair) -> None:
     client.attach_to(primary)
     pair.world.network.stall(*pair.world.names)
     client.submit(Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False))
+    # Only a write that waits for the peer makes the primary continue alone.
+    client.submit(Op(pair.world.next_version(), OpKind.WRITE, 0, BLOCK_BYTES, False))
     pair.scenario.run(0.3)
     write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
     client.submit(write)
-    client.submit(Op(pair.world.next_version(), OpKind.WRITE, 0, BLOCK_BYTES, False))
     pair.scenario.run(0.3)
     primary.held.add("reads")
     commits = primary.core.state.commits

@@ -162,7 +162,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "write-gets-between-an-interrupted-check-and-the-next",
         "strict_lists_a_mismatch_whose_peer_does_not_answer",
-        Edit("Urgent._check_alone", "is_next=is_next", "is_next=False"),
+        Edit("Heals.judge", "self._meets_suspicion(write)", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_three(
+        "write-passes-a-postponed-check",
+        "a_partial_write_waits_for_the_check_that_a_new_generation_postpones",
+        Edit("ClientWrites.write", " or self.heals.suspected", ""),
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -228,7 +234,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _of_three(
         "a-silent-replica-voids-the-proof-of-the-other-two",
-        "a_read_finds_its_damage_although_the_follower_is_silent",
+        "a_check_finds_the_secondarys_damage_although_the_follower_is_silent",
         Edit("TrioCheck._compare", ", self._on_two_answered", ""),
         Rule.READ_DAMAGE,
     ),

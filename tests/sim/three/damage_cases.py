@@ -349,6 +349,27 @@ def a_check_finds_the_secondarys_damage_although_the_follower_is_silent(three: D
 
 
 @case
+def a_partial_write_waits_for_the_check_that_a_new_generation_postpones(three: Damaged) -> None:
+    primary = three.a
+    check_reads(primary, ReadCheck.STRICT)
+    three.rot(primary)
+    client = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(primary)
+    primary.held.add("commits")
+    three.stop(three.c)
+    three.until(lambda: primary.core.state.is_changing_generation)
+    client.submit(Op(three.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False))
+    three.run(0.3)
+    write = Op(three.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    client.submit(write)
+    three.run(0.3)
+    primary.release()
+    three.until(lambda: write.ended is not None, 60.0)
+    expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
+    expect(not disk_of(primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
 def a_verify_says_that_the_follower_was_away(three: Damaged) -> None:
     three.lose_follower()
     results = three.verify(on=three.b)
