@@ -162,13 +162,14 @@ def has_lost_data(client: Client, volume: str) -> bool:
 
 
 def lacks_intact_replica(client: Client, volume: str) -> bool:
-    """Return whether listed damage may leave a new snapshot without an intact copy."""
+    """Return whether known damage may leave a new snapshot without an intact copy."""
     status = read_volume(client.volume(volume))
-    if not (found := status.get("verify")):
-        return False
-    damaged = {node for node, damage in found["damage"].items() if damage["damaged_bytes"]}
+    listed = found["damage"] if (found := status.get("verify")) else {}
+    damaged = {node for node, damage in listed.items() if damage["damaged_bytes"]}
     others = {each["name"] for each in other_replicas(status)}
-    is_damaged_here = bool(damaged - others)
+    # With `read_check = heal`, a mismatch that no peer could heal is not listed.
+    reads = status.get("read_check")
+    is_damaged_here = bool(damaged - others or (reads and reads["unhealed_blocks"]))
     return is_damaged_here and (others <= damaged or not are_all_in_sync(status))
 
 

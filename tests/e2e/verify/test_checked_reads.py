@@ -431,6 +431,20 @@ def test_heal_serves_a_mismatch_alone_and_heals_it_when_the_peer_is_back(small_p
 
 
 @slow
+@default_cache_only
+def test_a_rollback_offers_no_undo_beside_a_mismatch_that_no_peer_could_heal(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    alpha.ctl_ok("snapshot", "create", "r0", "old")
+    lose_beta(small_pair)
+    damage(alpha, UNSAMPLED)
+    read(alpha, UNSAMPLED)
+    done = alpha.ctl("snapshot", "rollback", "r0", "old", "--confirm", "r0")
+    assert done.returncode == 0, done.stderr
+    assert "replctl snapshot rollback" not in done.stdout + done.stderr
+
+
+@slow
 def test_strict_fails_only_the_mismatch_while_the_peer_is_away(small_pair):
     alpha = small_pair.alpha
     set_read_check(small_pair, "strict")
