@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.backup.restoring.lost import dependent_peers, has_lost_data, lacks_intact_replica
 from repl.cli.output import write_words
 from repl.messages.errors import ReplError
@@ -33,6 +34,18 @@ def way_back(volume: str, undo: str, has_lost: bool) -> str:
     if has_lost:
         return f"To copy from the former data:  replctl snapshot mount {volume}@{undo} DIR"
     return f"To undo that:  replctl snapshot rollback {volume} {undo}"
+
+
+def warn_of_former_replicas(client: Client, volume: str) -> None:
+    """Name the replicas that a move or a rebuild has left behind. They may have the lost data."""
+    with contextlib.suppress(ReplError):  # there is no catalogue, or it cannot be read
+        for copy in client.run(ClusterList()).get("deleted", ()):
+            if copy["name"] == volume and copy["cause"] == "retired":
+                write_words(
+                    f"Warning: the former replica on {one_line(copy['node'])} may have the lost "
+                    "data. To look, make a new volume of it:  "
+                    f"replctl undelete {volume} --id {copy['copy_id']} --as NAME --lose-data"
+                )
 
 
 def warn_of_only_copy(client: Client, volume: str) -> None:

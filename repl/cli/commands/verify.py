@@ -22,6 +22,7 @@ from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name
+from repl.cli.lost import warn_of_former_replicas
 from repl.cli.output import Session, pass_session, report, write_words
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
@@ -213,6 +214,7 @@ def _with_copies(session: Session, found: dict[str, Any], given: dict[str, Any])
     copies = lost.find_copies(
         session.client, found["volume"], lambda text: write_words(f"Warning: {text}.")
     )
+    warn_of_former_replicas(session.client, found["volume"])
     spans = [(each["offset"], each["offset"] + each["length"]) for each in found["ranges"]]
     return found | {
         "copies": [

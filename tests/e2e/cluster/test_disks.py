@@ -171,6 +171,25 @@ def test_a_disk_is_emptied_onto_its_own_node_and_replaced():
         assert backing_on(alpha).read_bytes().startswith(DATA)
 
 
+def test_a_verify_names_the_former_replica_that_has_a_block_which_a_move_has_lost():
+    with Nodes.make(2, lease_s=2) as nodes:
+        add_disks(nodes)
+        alpha, beta = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        ctl(alpha, "verify", "db")
+        with backing_on(alpha).open("r+b", buffering=0) as backing:
+            backing.write(b"rot")
+            os.fsync(backing.fileno())
+        ctl(alpha, "move", "db", "--from=beta", "--to=beta", f"--disk={beta.more_disks[0]}")
+        wait_for(lambda: kept_by(alpha, "db"), what="the former replica is listed")
+        done = alpha.ctl("verify", "db", "--show")
+        assert done.returncode == 10
+        (advice,) = (line for line in done.stderr.splitlines() if "replctl undelete" in line)
+        ctl(alpha, *advice.partition("replctl ")[2].replace("NAME", "old").split())
+        assert backing_on(beta, "old").read_bytes().startswith(DATA)
+
+
 def test_a_node_that_is_restored_to_its_former_disk_is_not_told_to_delete_the_volume(tmp_path):
     with Nodes.make(3, lease_s=2) as nodes:
         add_disks(nodes)
