@@ -356,6 +356,16 @@ def merge_returned(primary: Results, returned: Results) -> Results:
     return replace(merged, differences=differences, revision=merged.revision + 1)
 
 
+def keep_own_damage(merged: Results, own: Results, node_id: int) -> Results:
+    """Put back the damage that the others forgot when this replica was taken out of the volume."""
+    known, left = own.damage_of(node_id), merged.damage_of(node_id)
+    if left.ranges or not known.ranges or left.healed_bytes > known.healed_bytes:
+        return merged
+    others = [each for each in merged.damage if each.node_id != node_id]
+    damage = _kept([*others, replace(left, ranges=known.ranges)], NODES_MAX)
+    return replace(merged, damage=damage, revision=merged.revision + 1, has_news=True)
+
+
 def _age(results: Results) -> tuple[int, int, bool, int, int, bool, str]:
     run = results.run
     run_id, state = (0, 0) if run is None else (run.id, run.state)

@@ -27,7 +27,14 @@ from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
-from repl.core.model.verify_results import PAIR, Results, VerifyRun, merge, merge_returned
+from repl.core.model.verify_results import (
+    PAIR,
+    Results,
+    VerifyRun,
+    keep_own_damage,
+    merge,
+    merge_returned,
+)
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed, name_damage
@@ -349,7 +356,8 @@ class Verification(Feature):
 
     def _on_results(self, link: Link, theirs: Results) -> None:
         volume = self._volume
-        has_returned = volume.third is not None and volume.is_primary and not link.is_heard
+        is_first_of_three = volume.third is not None and not link.is_heard
+        has_returned = is_first_of_three and volume.is_primary
         if not link.pair.peer_knows_digests:
             theirs = theirs.with_damage_of(self.results)
         link.heard_on = link.pair.peer.connection_number
@@ -358,6 +366,8 @@ class Verification(Feature):
             merged = merge_returned(self.results, theirs)
         else:
             merged = merge(self.results, theirs, self._replica_count)
+        if is_first_of_three:
+            merged = keep_own_damage(merged, self.results, volume.record.node_id)
         if merged != self.results:
             if merged != replace(self.results, has_news=False):
                 self._end_sweep()

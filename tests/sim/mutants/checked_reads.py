@@ -141,6 +141,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Heals.take_news", "coverage.listed, ", ""),
         Rule.READ_DAMAGE,
     ),
+    _of_three(
+        "replica-that-is-added-again-forgets-its-damage",
+        "a_replica_that_is_removed_and_added_again_keeps_its_listed_damage",
+        Edit("Verification._on_results", "if is_first_of_three:", "if False:"),
+        Rule.READ_DAMAGE,
+    ),
     _bug(
         "strict-lists-no-mismatch",
         "strict_lists_a_mismatch_without_a_peer",

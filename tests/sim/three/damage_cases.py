@@ -391,6 +391,22 @@ def a_verify_goes_back_for_a_follower_that_returns(three: Damaged) -> None:
 
 
 @case
+def a_replica_that_is_removed_and_added_again_keeps_its_listed_damage(three: Damaged) -> None:
+    a, b, c = three.nodes
+    three.rot(c)
+    three.verify()
+    three.lose_follower()
+    three.world.trio.place(a, (b.name,), unlinked=c.name)
+    three.world.trio.place(b, (a.name,))
+    three.until(lambda: not a.core.state.listed)
+    three.world.trio.place(a, (b.name, c.name))
+    three.world.trio.place(b, (a.name, c.name))
+    three.start_follower()
+    three.run(IDLE_S)
+    expect_listed(a, c)
+
+
+@case
 def two_replicas_do_not_outvote_one_that_is_away(three: Damaged) -> None:
     three.rot_without_proof(three.a, three.b)
     three.verify()
