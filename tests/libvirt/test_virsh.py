@@ -17,7 +17,7 @@ def attempts(tmp_path, monkeypatch):
 
     def attempts(script):
         programs = {
-            "virsh": f'cd {tmp_path}; echo "$@" >>calls; echo $PPID >pid; {script}',
+            "virsh": f'cd {tmp_path}; echo "$@" >>calls; echo $PPID >new; mv new pid; {script}',
             "sleep": "",
         }
         for name, text in programs.items():
