@@ -43,7 +43,8 @@ def warn_of_former_replicas(client: Client, volume: str) -> None:
             if copy["name"] == volume and copy["cause"] == "retired":
                 write_words(
                     f"Warning: the former replica on {one_line(copy['node'])} may have the lost "
-                    "data. To look, make a new volume of it:  "
+                    "data. To look, make a new volume of it. Only that volume loses the writes "
+                    "since the replica left:  "
                     f"replctl undelete {volume} --id {copy['copy_id']} --as NAME --lose-data"
                 )
 
