@@ -39,13 +39,16 @@ def way_back(volume: str, undo: str, has_lost: bool) -> str:
 def warn_of_former_replicas(client: Client, volume: str) -> None:
     """Name the replicas that a move or a rebuild has left behind. They may have the lost data."""
     with contextlib.suppress(ReplError):  # there is no catalogue, or it cannot be read
-        for copy in client.run(ClusterList()).get("deleted", ()):
-            if copy["name"] == volume and copy["cause"] == "retired":
+        cluster = client.run(ClusterList())
+        # A deleted volume may have had the same name.
+        ids = {each["id"] for each in cluster["volumes"] if each["name"] == volume}
+        for copy in cluster.get("deleted", ()):
+            if copy["id"] in ids and copy["cause"] == "retired" and copy.get("copy_id"):
                 write_words(
                     f"Warning: the former replica on {one_line(copy['node'])} may have the lost "
                     "data. To look, make a new volume of it. Only that volume loses the writes "
                     "since the replica left:  "
-                    f"replctl undelete {volume} --id {copy['copy_id']} --as NAME --lose-data"
+                    f"replctl undelete {copy['name']} --id {copy['copy_id']} --as NAME --lose-data"
                 )
 
 
