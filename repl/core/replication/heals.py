@@ -24,7 +24,7 @@ _FREEZE_FOR_CHECK: Final = "a block is checked for damage"
 
 
 class Verdict(Enum):
-    """What must happen to a write on a volume that has listed damage."""
+    """What must happen to a write on a volume that has listed or suspected damage."""
 
     PROCEED = auto()
     #: It changes a part of a damaged or suspected block.
