@@ -49,6 +49,7 @@ class Rot:
         self._read_unlisted_damage()
         for block, node in self._victims.items():
             _damage(node, block)
+            scene.snapshots.rotten.add((node.name, block * BLOCK_BYTES))
         self._expect(self._verify(), self._victims, "after the damage")
         self._verify("--heal", "--rate", HEAL_RATE, "--background")
 

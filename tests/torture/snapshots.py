@@ -29,6 +29,8 @@ from tests.torture.rules import HINDERED, VOLUME, WELL_DEADLINE_S, TortureFailed
 KEPT, KEPT_DELETED = 3, 2
 #: The events with which a node says that it has lost one snapshot, or all.
 LOSS_CODES = ("SNAPSHOT_GIVEN_UP", "SNAPSHOTS_LOST", "SNAPSHOT_DAMAGED")
+#: How a node says that a snapshot has saved a block which was damaged in the replica.
+SAVED_DAMAGE = re.compile(r"the replica was damaged at byte (\d+) when that block was saved")
 
 T = TypeVar("T")
 
@@ -55,6 +57,8 @@ class Snapshots:
         self.expected: dict[str, Expected] = {}
         #: The nodes whose disks have had a fault since the last verdict.
         self.afflicted: set[str] = set()
+        #: The node and the offset of each block that has been damaged since then.
+        self.rotten: set[tuple[str, int]] = set()
         self.counts: Counter[str] = Counter()
         self._deleted: dict[str, bytes] = {}
         self._numbers = itertools.count(1)
@@ -178,12 +182,17 @@ class Snapshots:
             self._log_read_bytes[node.name] = len(said)
             for line in new.splitlines():
                 fields = dict(re.findall(r"\b(code|name)=(\S+)", line))
-                if fields.get("code") in LOSS_CODES:
+                saved = SAVED_DAMAGE.search(line)
+                if saved and (node.name, int(saved[1])) in self.rotten:
+                    # A resync has overwritten that block. The peer's copy must replace this one.
+                    self.counts["saved damage"] += 1
+                elif fields.get("code") in LOSS_CODES:
                     if node.name not in self.afflicted:
                         raise TortureFailed(f"{node.name} has lost a snapshot unprovoked: {line}")
                     losses.add(fields.get("name", ""))
                     self.counts["stated losses"] += 1
         self.afflicted.clear()
+        self.rotten.clear()
         return losses
 
     def _judge_content(self, node: Node, name: str) -> None:
