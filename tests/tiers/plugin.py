@@ -104,6 +104,14 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_ignore_collect(collection_path, config):
+    """Spare each worker of `make test` the import of the files that have no test for it."""
+    if config.option.markexpr != f"tier_{rules.QUICK}" or collection_path.suffix != ".py":
+        return None  # the other plugins decide
+    path = name_of(os.path.relpath(collection_path, config.rootpath))
+    return None if rules.may_have_quick_tests(path) else True
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     recorded, expected_s = durations.recorded(), {}

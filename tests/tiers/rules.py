@@ -147,6 +147,11 @@ def tier_of(name, is_slow, duration_s):
     return CI if is_long or name.startswith(NEVER_QUICK) else QUICK
 
 
+def may_have_quick_tests(path):
+    """Return whether `make test` must import a file, whose path is relative to `tests/`."""
+    return not path.startswith(NEVER_QUICK) or any(name.startswith(path) for name in SMOKE)
+
+
 def _group_of(name):
     return name.partition("::")[0] if name.startswith(UNDIVIDED) else name
 

@@ -116,6 +116,19 @@ def test_some_commit_runs_each_rotating_test(rotating):
     assert sum(len(rotating(number)) for number in numbers) == ROTATING_COUNT
 
 
+@pytest.mark.parametrize("name", [*rules.SMOKE, "core/test_new.py::test_it"])
+def test_the_file_of_a_quick_test_is_imported(name):
+    assert rules.may_have_quick_tests(name.partition("::")[0])
+
+
+def test_a_file_without_quick_tests_is_imported_only_for_later_tiers(run, tmp_path):
+    (tmp_path / "fixed").touch()
+    (tmp_path / "e2e").mkdir()
+    (tmp_path / "e2e/test_broken.py").write_text("raise ImportError")
+    assert run("-m", "tier_quick") == (0, EVERY_TEST)
+    assert run("-m", "tier_ci")[0] == pytest.ExitCode.INTERRUPTED
+
+
 def test_rules_name_only_tests_that_exist():
     names = (*rules.SMOKE, *rules.NEVER_QUICK, *rules.GUARDS, *rules.FOR_RELEASE, *rules.CLUSTERS)
     names += (*rules.NO_GUARDS, *rules.UNDIVIDED, *rules.ROTATING)
