@@ -332,6 +332,8 @@ class World:
             self.lines.fork(other, lacks=False, reason="an operator discarded the better copy")
             if is_discarded_too:
                 self.lines.discarded.add(other.name)
+        if self.trio is not None:
+            self.trio.keep_volume_id(node)
         self.new_identity(node, loses_snapshots=former is None)
         if blank:
             node.data.wipe()

@@ -94,6 +94,14 @@ class Trio:
         for node in self._world.every.values():
             self.place(node, self._others_of(node))
 
+    def keep_volume_id(self, node: Node) -> None:
+        """Let the volume's id outlive this node's metadata.
+
+        A volume with three replicas is in the catalogue, so an adoption never draws another id.
+        """
+        if volume_id := node.laws.record.volume_id:
+            node.placement = replace(node.placement, volume_id=volume_id)
+
     # Who is who.
 
     def record_of(self, node: Node) -> VolumeRecord | None:
