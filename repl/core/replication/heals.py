@@ -72,6 +72,7 @@ class Heals:
     def suspect(self, span: Span) -> None:
         """Keep partial writes out of these blocks until `end_suspicion`."""
         self.suspected.append(span)
+        self._known = ()  # it is news even if an earlier check had the same span
 
     def end_suspicion(self, span: Span) -> None:
         """Report that a check has ended, and has listed what it has proven."""
@@ -82,13 +83,16 @@ class Heals:
     def judge(self, write: Write) -> Verdict:
         """Return whether a new write may proceed, or needs a heal first. This changes nothing."""
         assert self.healer is not None
-        if self._meets_suspicion(write):
+        if self.meets_suspicion(write):
             return Verdict.HEAL_FIRST
         return self.healer.judge((write.offset, write.length))
 
-    def _meets_suspicion(self, write: Write) -> bool:
+    def meets_suspicion(self, write: Write) -> bool:
+        """Return whether a write would uncover a suspected block without replacing it."""
+        if not self.suspected:
+            return False
         assert self.healer is not None
-        return bool(self.suspected) and any(
+        return any(
             max(start, offset) < min(end, offset + length)
             for start, end in self.healer.rests_of((write.offset, write.length))
             if start < end
@@ -119,7 +123,7 @@ class Heals:
         may be stale by the thaw, so the request is resubmitted then, and judged again.
         The same happens to a write that has had to wait for the check of a suspected block.
         """
-        if self._meets_suspicion(write):
+        if self.meets_suspicion(write):
             self._freezes.freeze(_FREEZE_FOR_CHECK)
             self._freezes.hold_first(request)
             return
@@ -127,7 +131,7 @@ class Heals:
         def on_healed(verdict: Verdict) -> None:
             if not (self._volume.listed or self._volume.coverage.condemned.ranges):
                 verdict = Verdict.PROCEED  # no damage is left for the write to hide
-            if self._meets_suspicion(write):
+            if self.meets_suspicion(write):
                 self._freezes.freeze(_FREEZE_FOR_CHECK)
             self._freezes.thaw_and_replace(_FREEZE, request, lambda: then(verdict))
 

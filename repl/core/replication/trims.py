@@ -35,6 +35,7 @@ class Trims:
         heals: Heals,
         admit: Callable[[Write], None],
         judge: Callable[[Write], None],
+        withdraw: Callable[[Write], None],
     ) -> None:
         self._volume = volume
         self._locks = locks
@@ -43,6 +44,8 @@ class Trims:
         self._admit = admit
         #: Continues a request that has been without its lock, so that a check may have passed.
         self._judge = judge
+        #: Resubmits a request in whose way a read has met a mismatch while it was at the disk.
+        self._withdraw = withdraw
         #: The trims that wait to learn where their range has holes.
         self.in_survey: dict[Op, Write] = {}
         self.pieces = Zeroings()
@@ -79,6 +82,9 @@ class Trims:
         """
         volume = self._volume
         write = self.in_survey.pop(op)
+        if self._heals.meets_suspicion(write):
+            self._withdraw(write)
+            return
         position = write.offset
         end = write.offset + write.length
         for offset, length in parts:
@@ -128,7 +134,9 @@ class Trims:
     def _continue(self, piece: Write, rest: Write) -> None:
         is_locked = self._locks.ranges.claim(rest.offset, rest.offset + rest.length)
         assert is_locked, "another write has entered the range of a zeroing"
-        if piece.changes is not None and rest.changes is None:
+        if self._heals.meets_suspicion(rest):
+            self._withdraw(rest)
+        elif piece.changes is not None and rest.changes is None:
             self.begin(rest)  # the survey may have stopped here, and called the rest data
         else:
             self.pieces.waiting.append(rest)

@@ -70,7 +70,9 @@ class ClientWrites:
         self.freezes = Freezes(volume)
         self.heals = Heals(volume, self.freezes)
         self.locks = RangeLocks(volume, self._begin, self._admit, self._judge_waiting_anew)
-        self.trims = Trims(volume, self.locks, self.freezes, self.heals, self._admit, self._judge)
+        self.trims = Trims(
+            volume, self.locks, self.freezes, self.heals, self._admit, self._judge, self._withdraw
+        )
         self.slots = IntentSlots(volume.intents)
         self.replies = Replies(volume)
         #: The writes that are admitted and not complete, except for those in the lane.
@@ -296,7 +298,7 @@ class ClientWrites:
         self._on_verdict(write, self.heals.judge(write))
 
     def on_damage_listed(self) -> None:
-        """Judge the waiting writes again, after a finding that no reservation has covered."""
+        """Judge the waiting writes again, after a finding or a mismatch without a reservation."""
         self._judge_waiting_anew()
         self.locks.retry_blocked()
 
@@ -322,13 +324,24 @@ class ClientWrites:
             locks.ranges.remove(write.offset)
             withdrawn.append(trims.pieces.with_rest(write))
             trims.pieces.end(write)
-        # All that wait for a lock go back too, so that they keep their order.
-        for write in reversed(withdrawn + locks.withdraw_writes()):
-            self.freezes.hold_first(self._as_held(write))
+        self._hold_ahead(withdrawn)
         if outdated:
             self.on_slots_freed()
             trims.admit_next_pieces()
         self.freezes.release_held()
+
+    def _withdraw(self, write: Write) -> None:
+        """Unlock and resubmit a write that is in no queue, and has not been admitted."""
+        self.locks.ranges.remove(write.offset)
+        self._hold_ahead([write])
+        self.freezes.release_held()
+        self.locks.retry_blocked()
+
+    def _hold_ahead(self, writes: list[Write]) -> None:
+        """Put writes that have given up their locks before all held requests."""
+        # All that wait for a lock go back too, so that they keep their order.
+        for write in reversed(writes + self.locks.withdraw_writes()):
+            self.freezes.hold_first(self._as_held(write))
 
     def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
         """Continue a trim, of whose range only these parts (offset, length) hold data."""

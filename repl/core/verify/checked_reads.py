@@ -41,6 +41,8 @@ EVENT_GAP_S: Final = 60.0
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
+#: A piece to check, and the call that gets the result. That is None after an interruption.
+_Check = tuple[Span, Callable[[Conclusion | None], None]]
 
 
 @dataclass(slots=True)
@@ -76,7 +78,7 @@ class CheckedReads:
         self._agreed: Mismatches = {}
         self._unhealed: Mismatches = {}
         #: The checks that have not begun, and the number of those that have.
-        self._queue: deque[tuple[Span, Callable[[Conclusion | None], None]]] = deque()
+        self._queue: deque[_Check] = deque()
         self._running = 0
         self._is_starting = False
         #: The pieces in `_queue`, or being checked, for which no read waits.
@@ -243,24 +245,28 @@ class CheckedReads:
                 read.attempts += None not in ended
                 again()
 
-        for span in spans:
-            self._enqueue(span, on_checked)
-        self._start_checks()
+        self._enqueue([(span, on_checked) for span in spans])
 
     def _check_unawaited(self, blocks: Iterable[int]) -> None:
+        checks: list[_Check] = []
         for span in self._pieces_around(blocks):
             if span not in self._unawaited and len(self._unawaited) < 2 * RETRIED_MAX:
                 self._unawaited.add(span)
-                self._enqueue(span, partial(self._on_unawaited_ended, span))
-        self._start_checks()
+                checks.append((span, partial(self._on_unawaited_ended, span)))
+        self._enqueue(checks)
 
     def _on_unawaited_ended(self, span: Span, _conclusion: Conclusion | None) -> None:
         self._unawaited.remove(span)
 
-    def _enqueue(self, span: Span, then: Callable[[Conclusion | None], None]) -> None:
+    def _enqueue(self, checks: list[_Check]) -> None:
         # A check has no reservation while it waits for its turn, for a peer or for a new term.
-        self._writes.heals.suspect(span)
-        self._queue.append((span, then))
+        for span, _then in checks:
+            self._writes.heals.suspect(span)
+        if checks:
+            # A write that waits already would get its lock before the check.
+            self._writes.on_damage_listed()
+        self._queue += checks
+        self._start_checks()
 
     def _start_checks(self) -> None:
         if self._is_starting:

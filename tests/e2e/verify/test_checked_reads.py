@@ -152,6 +152,29 @@ def test_a_partial_write_hides_no_mismatch_whose_check_waits_for_its_turn(small_
         assert reading.result() == DATA[UNSAMPLED : last + BLOCK]
 
 
+@slow
+def test_a_partial_write_that_waits_for_another_hides_no_later_mismatch(small_pair):
+    alpha, beta = small_pair.nodes
+    start_covered(small_pair)
+    wait_cold(alpha, beta)
+    damage(alpha, UNSAMPLED)
+    buffer = libnbd.load().Buffer(BLOCK)
+    with connected(alpha) as writer, connected(alpha) as reader:
+        beta.freeze()
+        try:
+            for start in (UNSAMPLED + BLOCK, UNSAMPLED + 3072):
+                writer.aio_pwrite(DATA[start : UNSAMPLED + 2 * BLOCK], start)
+            time.sleep(0.5)  # both writes are to wait before the read comes
+            reader.aio_pread(buffer, UNSAMPLED)
+            time.sleep(0.5)
+        finally:
+            beta.thaw()
+        for client in (reader, writer):
+            while client.aio_in_flight():
+                client.poll(-1)
+    assert buffer.to_bytearray() == block_at(UNSAMPLED)
+
+
 def punch_hole(backing, offset):
     hole = f"--offset={offset}", f"--length={BLOCK}"
     subprocess.run(["fallocate", "--punch-hole", *hole, backing], check=True)

@@ -16,6 +16,7 @@ from repl.core.model import condemned
 from repl.core.model.pins import Trust
 from repl.core.model.read_check import Answer, ReadCheck
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.replication import zeroings
 from repl.core.verify import checked_reads, overtaking
 from tests.sim import node as nodes
 from tests.sim.client import Client
@@ -455,6 +456,48 @@ def strict_lists_a_mismatch_although_the_generation_changes(pair: Pair) -> None:
     primary.release()
     pair.until(lambda: write.ended is not None)
     expect(not write.acked, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+def _meet_a_mismatch(pair: Pair) -> None:
+    """Report a mismatch at `AT`, as a read does that has just come back from the disk."""
+    verification = pair.primary.core.verification
+    pair.primary.turn(lambda: verification.judge_read(AT, {AT: b"rot"}, lambda: None))
+
+
+def _meet_a_mismatch_behind(pair: Pair, *requests: tuple[OpKind, int, int]) -> None:
+    """Keep these requests from the disk until then. The last changes a part of that block."""
+    primary = pair.primary
+    pair.checker.plant(primary, AT + 1024, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(primary)
+    primary.held |= {"transfers", "zeroings"}
+    ops = [Op(pair.world.next_version(), *request, False) for request in requests]
+    for op in ops:
+        client.submit(op)
+        pair.scenario.run(0.3)
+    assert ops[-1].ended is None and not primary.core.coverage.uncovered.any_in(AT, 1)
+    _meet_a_mismatch(pair)
+    primary.release()
+    pair.until(lambda: all(op.acked for op in ops))
+    expect(not disk_of(primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_partial_write_that_waits_for_another_hides_no_later_mismatch(pair: Pair) -> None:
+    next_block = OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES
+    _meet_a_mismatch_behind(pair, next_block, (OpKind.WRITE, AT + 3072, 2048))
+
+
+@case
+def a_partial_trim_in_its_survey_hides_no_later_mismatch(pair: Pair) -> None:
+    _meet_a_mismatch_behind(pair, (OpKind.TRIM, AT + 3072, 2048))
+
+
+@case
+def the_rest_of_a_zeroing_hides_no_later_mismatch(pair: Pair) -> None:
+    pair.primary.core.parts.writes.trims.peer_saves = lambda: True
+    with mock.patch.object(zeroings, "PIECE_BYTES", 8 * BLOCK_BYTES):
+        _meet_a_mismatch_behind(pair, (OpKind.ZERO, 0, AT + 512))
 
 
 @case

@@ -168,7 +168,25 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "write-gets-between-an-interrupted-check-and-the-next",
         "strict_lists_a_mismatch_whose_peer_does_not_answer",
-        Edit("Heals.judge", "self._meets_suspicion(write)", "False"),
+        Edit("Heals.judge", "self.meets_suspicion(write)", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-waiting-write-passes-a-later-mismatch",
+        "a_partial_write_that_waits_for_another_hides_no_later_mismatch",
+        Edit("CheckedReads._enqueue", "self._writes.on_damage_listed()", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-surveyed-trim-passes-a-later-mismatch",
+        "a_partial_trim_in_its_survey_hides_no_later_mismatch",
+        Edit("Trims.on_surveyed", "self._heals.meets_suspicion(write)", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "the-rest-of-a-zeroing-passes-a-later-mismatch",
+        "the_rest_of_a_zeroing_hides_no_later_mismatch",
+        Edit("Trims._continue", "self._heals.meets_suspicion(rest)", "False"),
         Rule.READ_DAMAGE,
     ),
     _of_three(
