@@ -167,8 +167,10 @@ def lacks_intact_replica(client: Client, volume: str) -> bool:
     listed = found["damage"] if (found := status.get("verify")) else {}
     damaged = {node for node, damage in listed.items() if damage["damaged_bytes"]}
     others = {each["name"] for each in other_replicas(status)}
-    # With `read_check = heal`, a mismatch that no peer could heal is not listed.
+    # A mismatch that a read has served is not listed.
     reads = status.get("read_check")
+    if reads and reads["agreed_blocks"]:
+        return True
     is_damaged_here = bool(damaged - others or (reads and reads["unhealed_blocks"]))
     return is_damaged_here and (others <= damaged or not are_all_in_sync(status))
 

@@ -468,6 +468,20 @@ def test_a_rollback_offers_no_undo_beside_a_mismatch_that_no_peer_could_heal(sma
 
 
 @slow
+@default_cache_only
+def test_a_rollback_offers_no_undo_beside_a_mismatch_in_which_all_replicas_agree(small_pair):
+    alpha = small_pair.alpha
+    start_covered(small_pair)
+    alpha.ctl_ok("snapshot", "create", "r0", "old")
+    for node in small_pair.nodes:
+        damage(node, UNSAMPLED)
+    read(alpha, UNSAMPLED)
+    done = alpha.ctl("snapshot", "rollback", "r0", "old", "--confirm", "r0")
+    assert done.returncode == 0, done.stderr
+    assert "replctl snapshot rollback" not in done.stdout + done.stderr
+
+
+@slow
 def test_strict_fails_only_the_mismatch_while_the_peer_is_away(small_pair):
     alpha = small_pair.alpha
     set_read_check(small_pair, "strict")
