@@ -80,6 +80,8 @@ class CheckedReads:
         #: The checks that have not begun, and the number of those that have.
         self._queue: deque[_Check] = deque()
         self._running = 0
+        #: The checks that begin anew at the next tick. Their blocks stay suspected.
+        self._interrupted: list[_Check] = []
         self._is_starting = False
         #: The pieces in `_queue`, or being checked, for which no read waits.
         self._unawaited: set[Span] = set()
@@ -181,7 +183,12 @@ class CheckedReads:
             self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
 
     def tick(self) -> None:
-        """Check the remembered blocks again. A peer may be back, or they may have changed."""
+        """Repeat the interrupted checks, and those of the remembered blocks."""
+        if self._interrupted:
+            self._queue += self._interrupted
+            self._interrupted.clear()
+            self._start_checks()
+        # A peer may be back, or the blocks may have changed.
         if not (self._agreed or self._unhealed):
             return
         volume = self._volume
@@ -199,6 +206,11 @@ class CheckedReads:
         """Whether reads wait for writes. On a full disk that can take hours, so it needs strict."""
         is_strict = self._state.read_check is ReadCheck.STRICT
         return self.is_on and (is_strict or not self._volume.full)
+
+    @property
+    def _repeats_checks(self) -> bool:
+        """Whether an interrupted check begins anew, so that partial writes go on waiting for it."""
+        return self._volume.is_primary and not self._volume.failed and self._may_defer
 
     @property
     def _lists_unhealed(self) -> bool:
@@ -289,8 +301,11 @@ class CheckedReads:
             if last is not None:
                 self._revise(span, last)
             self._running -= 1
-            then(last)
-            self._writes.heals.end_suspicion(span)
+            if last is None and self._repeats_checks:
+                self._interrupted.append((span, then))
+            else:
+                then(last)
+                self._writes.heals.end_suspicion(span)
             self._start_checks()
 
         # A crash could hide the damage during a wait. Once it is listed, the read waits.

@@ -134,7 +134,9 @@ class Pieces:
         """
         volume = self._volume
         held_s = volume.now - min(self._checks.values(), default=volume.now)
-        holds_a_write = self._writes.locks.has_blocked_write or self._writes.heals.awaits_check
+        # A write that waits for a result gains nothing from the end of a check without a peer.
+        awaits_peer = self._writes.heals.awaits_check and bool(self.replicas.others)
+        holds_a_write = self._writes.locks.has_blocked_write or awaits_peer
         factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
             self.replicas.end_term()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span, blocks_of
@@ -19,9 +18,6 @@ from repl.core.verify.links import Link, Links
 from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
 from repl.core.verify.suspicion import Conclusion
-
-#: How often a pressing check of this replica alone is repeated after an interruption.
-REPEATS_MAX: Final = 3
 
 
 class Urgent:
@@ -325,28 +321,10 @@ class Urgent:
 
         attempt()
 
-    def _check_alone(
-        self,
-        span: Span,
-        aim: Aim,
-        then: Callable[[PieceOutcome], None],
-        *,
-        repeats: int = REPEATS_MAX,
-    ) -> None:
-        """Check this replica alone.
-
-        The loss of the peer also changes the generation, which can interrupt a pressing check.
-        """
-
-        def on_checked(outcome: PieceOutcome) -> None:
-            if aim.is_pressing and not outcome.is_complete and repeats and self._volume.is_primary:
-                self._check_alone(span, aim, then, repeats=repeats - 1)
-            else:
-                then(outcome)
-
+    def _check_alone(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
         if self._alone.replicas.check_term():
             self._on_started()
-            self._alone.check(span, aim, on_checked)
+            self._alone.check(span, aim, then)
         else:
             then(PieceOutcome())
 

@@ -500,6 +500,35 @@ def the_rest_of_a_zeroing_hides_no_later_mismatch(pair: Pair) -> None:
         _meet_a_mismatch_behind(pair, (OpKind.ZERO, 0, AT + 512))
 
 
+def _write_a_part_after_a_strict_mismatch(pair: Pair) -> Op:
+    check_reads(pair.primary, ReadCheck.STRICT)
+    pair.checker.plant(pair.primary, AT, 1)
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    _meet_a_mismatch(pair)
+    write = Op(pair.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
+    client.submit(write)
+    return write
+
+
+@case
+def a_partial_write_outwaits_every_interruption_of_a_check(pair: Pair) -> None:
+    pair.primary.held.add("reads")
+    write = _write_a_part_after_a_strict_mismatch(pair)
+    pair.scenario.run(10 * pair.world.timeouts.peer_timeout_s)
+    pair.primary.release()
+    pair.until(lambda: write.ended is not None)
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_check_that_holds_a_write_ends_on_a_slow_disk(pair: Pair) -> None:
+    delay_s = 1.5 * pair.world.timeouts.peer_timeout_s
+    with mock.patch.object(work_of(pair.primary), "_delay_s", return_value=delay_s):
+        write = _write_a_part_after_a_strict_mismatch(pair)
+        pair.until(lambda: write.ended is not None, 120.0)
+
+
 @case
 def a_strict_read_gets_its_block_from_a_peer_that_is_back_in_time(pair: Pair) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)

@@ -198,8 +198,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-new-generation-ends-a-pressing-check",
         "strict_lists_a_mismatch_although_the_generation_changes",
-        Edit("Urgent._check_alone", "if aim.is_pressing and", "if False and"),
+        Edit("CheckedReads._start", "self._repeats_checks", "False"),
         Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-slow-disk-never-ends-its-check",
+        "a_check_that_holds_a_write_ends_on_a_slow_disk",
+        Edit("Pieces.tick", " and bool(self.replicas.others)", ""),
+        Rule.CONVERGENCE,
     ),
     _bug(
         "agreement-holds-for-any-content",
