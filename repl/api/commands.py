@@ -627,7 +627,7 @@ class BackupOnPeer(Command, verb="backup-on-peer", result="running backup", runs
 class BackupAskPrimary(
     Command, verb="backup-ask-primary", result="reply", runs_in=SUPERVISOR, timeout_s=45
 ):
-    """Pass a request to the primary, for a backup that reads that node's replica from here."""
+    """Pass a request to the primary, for a backup of that node's replica or for its status."""
 
     request: Annotated[
         str, "`status`, `snapshots`, `snapshot-delete`, `backup-table` or `verify-show`"

@@ -16,12 +16,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from repl.api.client import Client
-from repl.api.commands import LostShow, StoreList
+from repl.api.commands import BackupAskPrimary, LostShow, StoreList
 from repl.api.replicas import are_all_in_sync, other_replicas
 from repl.api.status import read_volume
 from repl.messages.errors import ReplError
 
 if TYPE_CHECKING:
+    from repl.api.schema import VolumeStatus
     from repl.backup.store.store import Store
 
 BLOCK_BYTES: Final = 4096
@@ -163,7 +164,7 @@ def has_lost_data(client: Client, volume: str) -> bool:
 
 def lacks_intact_replica(client: Client, volume: str) -> bool:
     """Return whether known damage may leave a new snapshot without an intact copy."""
-    status = read_volume(client.volume(volume))
+    status = _status_on_primary(client, volume)
     listed = found["damage"] if (found := status.get("verify")) else {}
     damaged = {node for node, damage in listed.items() if damage["damaged_bytes"]}
     others = {each["name"] for each in other_replicas(status)}
@@ -173,6 +174,15 @@ def lacks_intact_replica(client: Client, volume: str) -> bool:
         return True
     is_damaged_here = bool(damaged - others or (reads and reads["unhealed_blocks"]))
     return is_damaged_here and (others <= damaged or not are_all_in_sync(status))
+
+
+def _status_on_primary(client: Client, volume: str) -> VolumeStatus:
+    """Return the status on the node that knows what reads have found, or else the nearest one."""
+    status = read_volume(client.volume(volume))
+    if status["role"] != "primary":
+        with contextlib.suppress(ReplError):
+            return read_volume(client.run(BackupAskPrimary(), volume)["reply"])
+    return status
 
 
 def dependent_peers(client: Client, volume: str) -> list[str]:

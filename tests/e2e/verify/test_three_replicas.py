@@ -96,6 +96,16 @@ def test_a_partial_write_hides_no_damage_while_a_read_waits_for_one_of_three(nod
     assert_all_hold(nodes, name, DATA)
 
 
+def test_a_rollback_from_another_node_warns_of_what_a_read_has_found(nodes):
+    roles = create_with_digests(nodes, "agreed")
+    ctl(roles.primary, "snapshot", "create", "agreed", "old")
+    for node in roles:
+        rot(nodes, "agreed", node, FIRST)
+    read(roles.primary, "agreed")
+    done = roles.secondary.ctl("snapshot", "rollback", "agreed", "old", "--dry-run")
+    assert "replctl verify agreed --heal" in " ".join(done.stderr.split())
+
+
 def test_the_only_good_copy_on_the_follower_is_named_served_and_heals_the_members(nodes):
     primary, secondary, follower = create_with_digests(nodes, "twice")
     rot(nodes, "twice", primary, FIRST)
