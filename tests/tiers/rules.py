@@ -33,6 +33,7 @@ NEVER_QUICK = (
     "images/test_unpacking.py",
     "orders/",
     "sim/clones/",
+    "sim/healing/test_beside_mismatches.py",
     "sim/snapshots/test_shortage.py",
     "sim/sweep/",
     "sim/three/test_unrelated.py",

@@ -114,14 +114,14 @@ class ReadWork:
         has_finding = bool(node.core.verification.state.reads.unhealed_blocks)
         if self.mode is ReadCheck.OFF or (self.mode is ReadCheck.HEAL and has_finding):
             return
-        for place, flaw in self._guarded_flaws(op).items():
+        for place, flaw in self.guarded_flaws(op).items():
             is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
             # The replica that differed may have been removed since the check has read the block.
             is_shared = flaw.was_shared or self._checker.is_shared(node, block_of(place))
             if not (is_patched or is_shared):
                 raise Violation(Rule.READ_DAMAGE, f"{op} on {node.name} returns damage at {place}")
 
-    def _guarded_flaws(self, op: Op) -> dict[int, Flaw]:
+    def guarded_flaws(self, op: Op) -> dict[int, Flaw]:
         """Return the flaws in the whole blocks of a read that have a digest."""
         start = op.offset + -op.offset % BLOCK_BYTES
         flaws = self._work.disk.in_range(start, block_of(op.offset + op.length) - start)
