@@ -64,11 +64,13 @@ class Aim:
 class PieceOutcome:
     """What the check of a piece has found and done."""
 
-    #: False if it was interrupted. Only `is_declined`, `repaired_bytes` and `error` count then.
-    #: With an `error`, so does `seen`.
+    #: False if it was interrupted. Only the next two fields, `repaired_bytes` and `error` count
+    #: then. With an `error`, so does `seen`.
     is_complete: bool = False
     #: A node declined a request of the check, for example because it is changing its role.
     is_declined: bool = False
+    #: Its term ended while it waited for its reservation or for this node's disk, and for no peer.
+    is_held_up_here: bool = False
     #: None if a fetch has met a difference without a proof, which must stay listed as it is.
     seen: Seen | None = None
     #: For `Aim.fetches`: (offset, data) from the peer.
@@ -123,6 +125,8 @@ class Pieces:
         checks = list(self._checks)
         for check in checks:
             check.is_over = True  # releasing one reservation may grant the next
+            span = check.reservation.offset, check.reservation.length
+            check.outcome.is_held_up_here = span not in self.replicas.left_unanswered
         for check in checks:
             check.end(check.outcome)
 
@@ -134,8 +138,8 @@ class Pieces:
         """
         volume = self._volume
         held_s = volume.now - min(self._checks.values(), default=volume.now)
-        # A write that waits for a result gains nothing from the end of a check without a peer.
-        awaits_peer = self._writes.heals.awaits_check and bool(self.replicas.others)
+        # A write that waits for a result gains from the end of a check only if a peer is late.
+        awaits_peer = self._writes.heals.awaits_check and bool(self.replicas.unanswered)
         holds_a_write = self._writes.locks.has_blocked_write or awaits_peer
         factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:

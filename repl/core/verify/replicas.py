@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from functools import partial
 
+from repl.core.model.differences import Span
 from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.replica import LocalReplica
@@ -29,6 +30,8 @@ class Replicas:
         self._number = 0
         #: This node's requests to either replica: (request, callback, whether the peer has it).
         self._open: dict[int, tuple[VerifyRequest, Then, bool]] = {}
+        #: What `unanswered` was at the end of the last term.
+        self.left_unanswered: set[Span] = set()
         #: Called when a term has ended, before the declined callbacks.
         self.on_term_ended: Callable[[], None] = lambda: None
 
@@ -52,6 +55,12 @@ class Replicas:
         """Whether a request is in flight."""
         return bool(self._open)
 
+    @property
+    def unanswered(self) -> set[Span]:
+        """The spans of the requests that another node has yet to answer."""
+        remote = (request for request, _then, is_remote in self._open.values() if is_remote)
+        return {(request.offset, request.length) for request in remote}
+
     def _conditions(self) -> tuple[Hashable, ...] | None:
         volume, record = self.volume, self.volume.record
         if volume.failed or volume.abandoned_writes or record.inconsistent or record.fresh:
@@ -71,6 +80,7 @@ class Replicas:
         """Decline all requests in flight."""
         self._term += 1
         self._facts = None
+        self.left_unanswered = self.unanswered
         ended, self._open = self._open, {}
         self._withdraw_requests()
         self.on_term_ended()

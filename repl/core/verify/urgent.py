@@ -274,8 +274,12 @@ class Urgent:
         until_s: float,
         *,
         waits: bool,
+        is_last: bool = False,
     ) -> None:
-        """Check this replica against one other, or alone if that cannot be asked in time."""
+        """Check this replica against one other, or alone if that cannot be asked in time.
+
+        If this node has used up that time itself, a last check with the other replica follows.
+        """
         volume = self._volume
         pair = None if link is None else link.pair
 
@@ -287,10 +291,19 @@ class Urgent:
                 self._check_alone(span, aim, then)
             elif is_interrupted and not outcome.error and volume.now < until_s:
                 self._postponed.append(attempt)
-            elif waits and not outcome.is_complete:
-                check_alone()
-            else:
+            elif outcome.is_complete or not waits:
                 then(outcome)
+            elif link is None or _is_missing(link) or not outcome.is_held_up_here:
+                check_alone()
+            elif is_last:
+                then(outcome)
+            else:
+                # A check alone would give up on blocks that the peer is ready to supply.
+                self._postponed.append(check_last)
+
+        def check_last() -> None:
+            last_s = volume.now + volume.timeouts.peer_timeout_s
+            self._check_with(link, span, aim, then, last_s, waits=waits, is_last=True)
 
         def attempt() -> None:
             if link is not None and link not in self._links.all:

@@ -15,7 +15,7 @@ from repl.core import actions
 from repl.core.model import condemned
 from repl.core.model.pins import Trust
 from repl.core.model.read_check import Answer, ReadCheck
-from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.replication import zeroings
 from repl.core.verify import checked_reads, overtaking
 from tests.sim import node as nodes
@@ -500,8 +500,8 @@ def the_rest_of_a_zeroing_hides_no_later_mismatch(pair: Pair) -> None:
         _meet_a_mismatch_behind(pair, (OpKind.ZERO, 0, AT + 512))
 
 
-def _write_a_part_after_a_strict_mismatch(pair: Pair) -> Op:
-    check_reads(pair.primary, ReadCheck.STRICT)
+def _write_a_part_after_a_mismatch(pair: Pair, mode: ReadCheck) -> Op:
+    check_reads(pair.primary, mode)
     pair.checker.plant(pair.primary, AT, 1)
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
     client.attach_to(pair.primary)
@@ -514,7 +514,7 @@ def _write_a_part_after_a_strict_mismatch(pair: Pair) -> Op:
 @case
 def a_partial_write_outwaits_every_interruption_of_a_check(pair: Pair) -> None:
     pair.primary.held.add("reads")
-    write = _write_a_part_after_a_strict_mismatch(pair)
+    write = _write_a_part_after_a_mismatch(pair, ReadCheck.STRICT)
     pair.scenario.run(10 * pair.world.timeouts.peer_timeout_s)
     pair.primary.release()
     pair.until(lambda: write.ended is not None)
@@ -525,8 +525,51 @@ def a_partial_write_outwaits_every_interruption_of_a_check(pair: Pair) -> None:
 def a_check_that_holds_a_write_ends_on_a_slow_disk(pair: Pair) -> None:
     delay_s = 1.5 * pair.world.timeouts.peer_timeout_s
     with mock.patch.object(work_of(pair.primary), "_delay_s", return_value=delay_s):
-        write = _write_a_part_after_a_strict_mismatch(pair)
+        write = _write_a_part_after_a_mismatch(pair, ReadCheck.STRICT)
         pair.until(lambda: write.ended is not None, 120.0)
+
+
+@case
+def a_slow_disk_is_healed_before_a_partial_write(pair: Pair) -> None:
+    delay_s = 1.5 * pair.world.timeouts.peer_timeout_s
+    with mock.patch.object(work_of(pair.primary), "_delay_s", return_value=delay_s):
+        write = _write_a_part_after_a_mismatch(pair, ReadCheck.HEAL)
+        pair.until(lambda: write.ended is not None, 240.0)
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+def _hold_up_with_writes(pair: Pair, check: Callable[[], object]) -> None:
+    """Keep writes to the block before `AT` from the disk, while a check waits for them."""
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    pair.primary.held.add("transfers")
+    for _ in range(2):  # a write that waits for another shortens the time of a check
+        version = pair.world.next_version()
+        client.submit(Op(version, OpKind.WRITE, AT - BLOCK_BYTES, BLOCK_BYTES, False))
+    pair.scenario.run(0.3)
+    pair.primary.turn(check)
+    pair.scenario.run(1.5 * pair.world.timeouts.peer_timeout_s)
+    pair.primary.release()
+    pair.scenario.run(2.0)
+
+
+@case
+def a_check_that_writes_have_held_up_still_asks_the_peer(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    mismatches = dict.fromkeys([AT - 2 * BLOCK_BYTES, AT], b"rot")
+    judge_read = pair.primary.core.verification.judge_read
+    _hold_up_with_writes(pair, lambda: judge_read(AT, mismatches, lambda: None))
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the read gets the damage")
+
+
+@case
+def a_fetch_that_writes_have_held_up_calls_no_block_lost(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    span = AT - BLOCK_BYTES, 2 * BLOCK_BYTES
+    found: list[Fetched] = []
+    urgent = pair.primary.core.verification.urgent
+    _hold_up_with_writes(pair, lambda: urgent.fetch([span], found.append))
+    expect(not found[0].lost, Rule.READ_DAMAGE, "the read fails beside a good replica")
 
 
 @case

@@ -204,8 +204,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-slow-disk-never-ends-its-check",
         "a_check_that_holds_a_write_ends_on_a_slow_disk",
-        Edit("Pieces.tick", " and bool(self.replicas.others)", ""),
+        Edit("Pieces.tick", " and bool(self.replicas.unanswered)", ""),
         Rule.CONVERGENCE,
+    ),
+    _bug(
+        "a-check-that-was-held-up-here-leaves-the-peer-out",
+        "a_check_that_writes_have_held_up_still_asks_the_peer",
+        Edit("Urgent._check_with", "not outcome.is_held_up_here", "True"),
+        Rule.READ_DAMAGE,
     ),
     _bug(
         "agreement-holds-for-any-content",
