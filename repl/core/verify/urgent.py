@@ -313,6 +313,7 @@ class Urgent:
             is_away = pair is not None and pair.peer.is_named and pair.peer.their_hello is None
             may_come = pair is not None and (pair.peer_verifies or is_away) and volume.now < until_s
             is_awaited = may_come and (is_resyncing or volume.is_primary) if waits else is_resyncing
+            is_awaited |= self._outwaits_change(link, aim)
             if link is not None and link.pair.check_term() and link.pair.is_leader:
                 self._on_started()
                 link.checks.check(span, aim, on_checked)
@@ -345,6 +346,16 @@ class Urgent:
         """List the damage that a check has found before a write of its own has failed."""
         if outcome.error and outcome.seen is not None and any(outcome.seen.damaged.values()):
             self._on_seen(outcome.seen)
+
+    def _outwaits_change(self, link: Link | None, aim: Aim) -> bool:
+        """Return whether a mismatch waits for this primary's change, however long that takes.
+
+        No other check may, because a snapshot's save can wait for it, and the change for the save.
+        """
+        volume = self._volume
+        if link is None or _is_missing(link) or aim.on_concluded is None or aim.is_pressing:
+            return False
+        return volume.is_primary and (volume.is_changing_generation or volume.is_changing_role)
 
     def _does_without(self, link: Link | None, aim: Aim) -> bool:
         """Return whether a check does not wait for a missing peer, as after an earlier one has.

@@ -195,6 +195,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("ClientWrites.write", " or self.heals.suspected", ""),
         Rule.READ_DAMAGE,
     ),
+    _of_three(
+        "a-slow-generation-change-leaves-the-peer-out",
+        "a_check_outwaits_a_slow_change_of_the_generation",
+        Edit("Urgent._check_with", "self._outwaits_change(link, aim)", "False"),
+        Rule.READ_DAMAGE,
+    ),
     _bug(
         "a-new-generation-ends-a-pressing-check",
         "strict_lists_a_mismatch_although_the_generation_changes",

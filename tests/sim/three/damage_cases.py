@@ -348,10 +348,9 @@ def a_check_finds_the_secondarys_damage_although_the_follower_is_silent(three: D
     _write_a_part_behind_a_check(three, three.c, check)
 
 
-@case
-def a_partial_write_waits_for_the_check_that_a_new_generation_postpones(three: Damaged) -> None:
+def _write_a_part_during_a_generation_change(three: Damaged, mode: ReadCheck, for_s: float) -> None:
     primary = three.a
-    check_reads(primary, ReadCheck.STRICT)
+    check_reads(primary, mode)
     three.rot(primary)
     client = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
     client.attach_to(primary)
@@ -362,11 +361,22 @@ def a_partial_write_waits_for_the_check_that_a_new_generation_postpones(three: D
     three.run(0.3)
     write = Op(three.world.next_version(), OpKind.WRITE, AT + 1024, 512, False)
     client.submit(write)
-    three.run(0.3)
+    three.run(for_s)
     primary.release()
     three.until(lambda: write.ended is not None, 60.0)
     expect(write.acked, Rule.CONVERGENCE, "the write fails beside a good replica")
     expect(not disk_of(primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_partial_write_waits_for_the_check_that_a_new_generation_postpones(three: Damaged) -> None:
+    _write_a_part_during_a_generation_change(three, ReadCheck.STRICT, 0.3)
+
+
+@case
+def a_check_outwaits_a_slow_change_of_the_generation(three: Damaged) -> None:
+    for_s = 1.5 * three.world.timeouts.peer_timeout_s
+    _write_a_part_during_a_generation_change(three, ReadCheck.HEAL, for_s)
 
 
 @case
