@@ -53,6 +53,8 @@ class Aim:
     on_concluded: Callable[[suspicion.Conclusion], None] | None = None
     #: If a member is disconnected or does not answer, examine this replica alone at once.
     is_pressing: bool = False
+    #: Only a client's read waits for the check.
+    is_for_client: bool = False
 
     @property
     def gives_up(self) -> bool:

@@ -96,17 +96,19 @@ class Urgent:
         sources = [peer.source for peer in self._volume.members()]
         return any(source is not None and source.target_can_take_over(span) for source in sources)
 
-    def fetch(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
+    def fetch(
+        self, spans: list[Span], then: Callable[[Fetched], None], *, is_for_client: bool = False
+    ) -> None:
         """Get the current content of blocks that may be damaged here. `then` may run at once."""
-        self._visit(spans, then, heals=False)
+        self._visit(spans, Aim(fetches=True, is_for_client=is_for_client), then)
 
     def heal(self, spans: list[Span], then: Callable[[list[Span]], None]) -> None:
         """Overwrite damaged blocks with the peer's. `then` gets those that are still damaged."""
-        self._visit(spans, lambda fetched: then(fetched.lost), heals=True)
+        self._visit(spans, Aim(heals=True), lambda fetched: then(fetched.lost))
 
     def heal_for_write(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
         """Like `heal`, with the whole result."""
-        self._visit(spans, then, heals=True)
+        self._visit(spans, Aim(heals=True), then)
 
     def suspect(
         self,
@@ -121,19 +123,20 @@ class Urgent:
         `on_concluded` gets the result of each comparison: with three replicas there may be two.
         `then` learns whether the last of them has ended. It may be called at once.
         """
-        aim = Aim(heals=True, on_concluded=on_concluded, is_pressing=is_pressing)
+        aim = Aim(
+            heals=True, on_concluded=on_concluded, is_pressing=is_pressing, is_for_client=True
+        )
         self._check(span, aim, lambda outcome: then(outcome.is_complete), waits=True)
 
-    def _visit(self, spans: list[Span], then: Callable[[Fetched], None], *, heals: bool) -> None:
+    def _visit(self, spans: list[Span], aim: Aim, then: Callable[[Fetched], None]) -> None:
         left, fetched = self._pieces_of(spans), Fetched()
-        aim = Aim(heals=True) if heals else Aim(fetches=True)
 
         def on_checked(outcome: PieceOutcome) -> None:
             seen = outcome.seen
             if not outcome.is_complete:
                 fetched.is_interrupted = True
                 left.clear()
-            elif heals and seen is not None:
+            elif aim.heals and seen is not None:
                 fetched.lost += seen.damaged[seen.node_ids[0]]
                 fetched.unreadable += outcome.lost
             else:
@@ -348,12 +351,12 @@ class Urgent:
             self._on_seen(outcome.seen)
 
     def _outwaits_change(self, link: Link | None, aim: Aim) -> bool:
-        """Return whether a mismatch waits for this primary's change, however long that takes.
+        """Return whether a read's check waits for this primary's change, however long that takes.
 
         No other check may, because a snapshot's save can wait for it, and the change for the save.
         """
         volume = self._volume
-        if link is None or _is_missing(link) or aim.on_concluded is None or aim.is_pressing:
+        if link is None or _is_missing(link) or not aim.is_for_client or aim.is_pressing:
             return False
         return volume.is_primary and (volume.is_changing_generation or volume.is_changing_role)
 

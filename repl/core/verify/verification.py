@@ -216,7 +216,8 @@ class Verification(Feature):
             self.checked_reads.heal_listed(blocks_of(supplied))
 
         if cut:
-            self.urgent.fetch([(start, stop - start) for start, stop in cut], on_fetched)
+            spans = [(start, stop - start) for start, stop in cut]
+            self.urgent.fetch(spans, on_fetched, is_for_client=True)
         return bool(cut)
 
     def share_lost(self, target: Peer, blocks: list[int], then: Callable[[bool], None]) -> None:

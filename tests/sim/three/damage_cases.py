@@ -380,6 +380,22 @@ def a_check_outwaits_a_slow_change_of_the_generation(three: Damaged) -> None:
 
 
 @case
+def a_read_of_listed_damage_outwaits_a_slow_change_of_the_generation(three: Damaged) -> None:
+    primary = three.a
+    three.rot(primary)
+    three.verify()
+    primary.held.add("commits")
+    three.stop(three.c)
+    three.until(lambda: primary.core.state.is_changing_generation)
+    found: list[Fetched] = []
+    primary.turn(lambda: primary.core.verification.fetch_damaged(AT, BLOCK_BYTES, found.append))
+    three.run(1.5 * three.world.timeouts.peer_timeout_s)
+    primary.release()
+    three.until(lambda: found)
+    expect(not found[0].lost, Rule.READ_DAMAGE, "the read fails beside a good replica")
+
+
+@case
 def a_verify_says_that_the_follower_was_away(three: Damaged) -> None:
     three.lose_follower()
     results = three.verify(on=three.b)
