@@ -297,7 +297,8 @@ class CheckedReads:
             self._record(conclusion)
 
         def on_ended(is_complete: bool) -> None:
-            last = conclusions[-1] if is_complete else None
+            has_result = is_complete and not self._gives_up_early(conclusions)
+            last = conclusions[-1] if has_result else None
             if last is not None:
                 self._revise(span, last)
             self._running -= 1
@@ -310,6 +311,13 @@ class CheckedReads:
 
         # A crash could hide the damage during a wait. Once it is listed, the read waits.
         self._urgent.suspect(span, on_concluded, on_ended, is_pressing=self._lists_unhealed)
+
+    def _gives_up_early(self, conclusions: list[Conclusion]) -> bool:
+        """Return whether a check would have damage served that a replica in sync may yet heal."""
+        if self._lists_unhealed or not conclusions[-1].unhealed:
+            return False
+        answered = {node_id for each in conclusions for node_id in each.node_ids}
+        return self._volume.is_primary and not self._urgent.supplier_ids <= answered
 
     def _record(self, conclusion: Conclusion) -> None:
         self._state.reads.healed_blocks += conclusion.healed_blocks

@@ -34,6 +34,8 @@ class Conclusion:
     unhealed: Mismatches
     #: What the check has shown of this replica alone.
     seen_here: Seen
+    #: The replicas that have answered.
+    node_ids: tuple[int, ...]
 
 
 def conclude(
@@ -58,7 +60,7 @@ def conclude(
 
     proven = [seen.within(span) for span in spans_of(start, seen.end - start, listed | healed)]
     healed_blocks = len(blocks_of(seen.healed[node_id]))
-    return Conclusion(proven, healed_blocks, agreed, unhealed, seen.of_leader())
+    return Conclusion(proven, healed_blocks, agreed, unhealed, seen.of_leader(), seen.node_ids)
 
 
 def _contradicted(answer: VerifyResult) -> dict[int, bytes]:

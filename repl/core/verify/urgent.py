@@ -128,6 +128,12 @@ class Urgent:
         )
         self._check(span, aim, lambda outcome: then(outcome.is_complete), waits=True)
 
+    @property
+    def supplier_ids(self) -> set[int]:
+        """The other replicas that are in sync, and can be asked for a block."""
+        pairs = (link.pair for link in self._links.all)
+        return {e.peer.node_id for e in pairs if e.peer.is_established and e.peer_verifies}
+
     def _visit(self, spans: list[Span], aim: Aim, then: Callable[[Fetched], None]) -> None:
         left, fetched = self._pieces_of(spans), Fetched()
 

@@ -642,6 +642,31 @@ def only_the_first_read_of_listed_damage_waits_for_a_crashed_peer(pair: Pair) ->
 
 
 @case
+def a_read_waits_for_a_slow_peer_that_stays_in_sync(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    timeout_s = pair.world.timeouts.peer_timeout_s
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    op = Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False)
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=20 * timeout_s):
+        client.submit(op)
+        pair.scenario.run(15 * timeout_s)
+    assert pair.world.established()
+    expect(op.ended is None, Rule.READ_DAMAGE, "the read gets the damage")
+    pair.until(lambda: op.acked, 40 * timeout_s)
+    expect_healed(pair.primary)
+
+
+@case
+def a_read_stops_waiting_for_a_slow_peer_that_is_lost(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    timeout_s = pair.world.timeouts.peer_timeout_s
+    pair.world.clock.after(9 * timeout_s, pair.secondary.crash)
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=100 * timeout_s):
+        expect(read(pair.scenario) is Answer.SERVE, Rule.CONVERGENCE, "the read is not served")
+
+
+@case
 def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
     pair.secondary.crash()
     pair.checker.plant(pair.primary, 0, 1)

@@ -197,7 +197,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _of_three(
         "a-slow-generation-change-leaves-the-peer-out",
-        "a_check_outwaits_a_slow_change_of_the_generation",
+        "a_read_of_listed_damage_outwaits_a_slow_change_of_the_generation",
         Edit("Urgent._check_with", "self._outwaits_change(link, aim)", "False"),
         Rule.READ_DAMAGE,
     ),
@@ -214,8 +214,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CONVERGENCE,
     ),
     _bug(
+        "a-slow-peer-in-sync-is-left-out",
+        "a_read_waits_for_a_slow_peer_that_stays_in_sync",
+        Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", ""),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
         "a-check-that-was-held-up-here-leaves-the-peer-out",
-        "a_check_that_writes_have_held_up_still_asks_the_peer",
+        "a_fetch_that_writes_have_held_up_calls_no_block_lost",
         Edit("Urgent._check_with", "not outcome.is_held_up_here", "True"),
         Rule.READ_DAMAGE,
     ),
