@@ -52,6 +52,8 @@ class _Read:
     attempts: int = 0
     agreed: Mismatches = field(default_factory=dict)
     unhealed: Mismatches = field(default_factory=dict)
+    #: For each check that has left a block unhealed, the replicas that were in sync at its end.
+    suppliers: list[set[int]] = field(default_factory=list)
 
 
 class CheckedReads:
@@ -158,6 +160,8 @@ class CheckedReads:
     def judge(self, read: Op, mismatches: Mismatches, again: Callable[[], None]) -> Answer:
         """Decide on a read. After `WAIT`, `again` is called once, and perhaps at once."""
         past = self._reads.pop(read, None) or _Read()
+        if any(self._urgent.supplier_ids - each for each in past.suppliers):
+            past = _Read()  # a replica has returned while the read was waiting for something else
         doubted = {
             offset: digest
             for offset, digest in mismatches.items()
@@ -252,6 +256,8 @@ class CheckedReads:
             if conclusion is not None:
                 read.agreed |= conclusion.agreed
                 read.unhealed |= conclusion.unhealed
+                if conclusion.unhealed:
+                    read.suppliers.append(self._urgent.supplier_ids)
             if len(ended) == len(spans):
                 # A change of the role proves nothing, however often it interrupts.
                 read.attempts += None not in ended

@@ -667,6 +667,26 @@ def a_read_stops_waiting_for_a_slow_peer_that_is_lost(pair: Pair) -> None:
 
 
 @case
+def a_held_read_asks_the_peer_that_has_returned_since_its_check(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    freezes = pair.primary.core.parts.writes.freezes
+    client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(pair.primary)
+    op = Op(pair.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False)
+    pair.secondary.crash()
+    client.submit(op)
+    pair.until(lambda: op in work_of(pair.primary).reads.answers)
+    freezes.freeze("any reason")
+    pair.until(lambda: freezes.held)
+    with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.primary.turn(lambda: freezes.thaw("any reason"))
+        pair.until(lambda: op.acked)
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the read gets the damage")
+
+
+@case
 def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
     pair.secondary.crash()
     pair.checker.plant(pair.primary, 0, 1)

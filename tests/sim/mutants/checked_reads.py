@@ -220,6 +220,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _bug(
+        "a-read-relies-on-a-check-from-before-the-peer-returned",
+        "a_held_read_asks_the_peer_that_has_returned_since_its_check",
+        Edit("CheckedReads.judge", "self._urgent.supplier_ids - each", "False"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
         "a-check-that-was-held-up-here-leaves-the-peer-out",
         "a_fetch_that_writes_have_held_up_calls_no_block_lost",
         Edit("Urgent._check_with", "not outcome.is_held_up_here", "True"),
