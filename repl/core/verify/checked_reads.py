@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from repl.core.model.coverage import Cover, mask_of, spans_of
 from repl.core.model.damage import Seen
@@ -41,8 +41,15 @@ EVENT_GAP_S: Final = 60.0
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
-#: A piece to check, and the call that gets the result. That is None after an interruption.
-_Check = tuple[Span, Callable[[Conclusion | None], None]]
+
+
+class _Check(NamedTuple):
+    """A piece to check, and the call that gets the result. That is None after an interruption."""
+
+    span: Span
+    then: Callable[[Conclusion | None], None]
+    #: An earlier attempt has ended before a replica in sync had answered.
+    is_patient: bool = False
 
 
 @dataclass(slots=True)
@@ -263,14 +270,14 @@ class CheckedReads:
                 read.attempts += None not in ended
                 again()
 
-        self._enqueue([(span, on_checked) for span in spans])
+        self._enqueue([_Check(span, on_checked) for span in spans])
 
     def _check_unawaited(self, blocks: Iterable[int]) -> None:
         checks: list[_Check] = []
         for span in self._pieces_around(blocks):
             if span not in self._unawaited and len(self._unawaited) < 2 * RETRIED_MAX:
                 self._unawaited.add(span)
-                checks.append((span, partial(self._on_unawaited_ended, span)))
+                checks.append(_Check(span, partial(self._on_unawaited_ended, span)))
         self._enqueue(checks)
 
     def _on_unawaited_ended(self, span: Span, _conclusion: Conclusion | None) -> None:
@@ -278,8 +285,8 @@ class CheckedReads:
 
     def _enqueue(self, checks: list[_Check]) -> None:
         # A check has no reservation while it waits for its turn, for a peer or for a new term.
-        for span, _then in checks:
-            self._writes.heals.suspect(span)
+        for check in checks:
+            self._writes.heals.suspect(check.span)
         if checks:
             # A write that waits already would get its lock before the check.
             self._writes.on_damage_listed()
@@ -292,10 +299,11 @@ class CheckedReads:
         self._is_starting = True
         while self._queue and self._running < CHECKS_MAX:
             self._running += 1
-            self._start(*self._queue.popleft())
+            self._start(self._queue.popleft())
         self._is_starting = False
 
-    def _start(self, span: Span, then: Callable[[Conclusion | None], None]) -> None:
+    def _start(self, check: _Check) -> None:
+        span, then, is_patient = check
         conclusions: list[Conclusion] = []
 
         def on_concluded(conclusion: Conclusion) -> None:
@@ -309,14 +317,16 @@ class CheckedReads:
                 self._revise(span, last)
             self._running -= 1
             if last is None and self._repeats_checks:
-                self._interrupted.append((span, then))
+                self._interrupted.append(_Check(span, then, is_patient or is_complete))
             else:
                 then(last)
                 self._writes.heals.end_suspicion(span)
             self._start_checks()
 
         # A crash could hide the damage during a wait. Once it is listed, the read waits.
-        self._urgent.suspect(span, on_concluded, on_ended, is_pressing=self._lists_unhealed)
+        self._urgent.suspect(
+            span, on_concluded, on_ended, is_pressing=self._lists_unhealed, is_patient=is_patient
+        )
 
     def _gives_up_early(self, conclusions: list[Conclusion]) -> bool:
         """Return whether a check would have damage served that a replica in sync may yet heal."""

@@ -53,6 +53,8 @@ class Aim:
     on_concluded: Callable[[suspicion.Conclusion], None] | None = None
     #: If a member is disconnected or does not answer, examine this replica alone at once.
     is_pressing: bool = False
+    #: No result counts without the late peer, so an early end would only begin the check anew.
+    is_patient: bool = False
     #: Only a client's read waits for the check.
     is_for_client: bool = False
 
@@ -142,6 +144,7 @@ class Pieces:
         held_s = volume.now - min(self._checks.values(), default=volume.now)
         # A write that waits for a result gains from the end of a check only if a peer is late.
         awaits_peer = self._writes.heals.awaits_check and bool(self.replicas.unanswered)
+        awaits_peer &= not any(check.is_patient for check in self._checks)
         holds_a_write = self._writes.locks.has_blocked_write or awaits_peer
         factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
@@ -169,6 +172,11 @@ class Check:
         #: Describes the last comparison.
         self._last_seen: Callable[[], Seen | None] = lambda: None
         self.reservation = Reservation(self._offset, self._length, self._compare)
+
+    @property
+    def is_patient(self) -> bool:
+        """See `Aim.is_patient`."""
+        return self._aim.is_patient
 
     def _compare(self) -> None:
         """Have the replicas examine the piece, and act on their answers."""

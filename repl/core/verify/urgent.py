@@ -117,6 +117,7 @@ class Urgent:
         then: Callable[[bool], None],
         *,
         is_pressing: bool,
+        is_patient: bool,
     ) -> None:
         """Check a piece in which a read has met a mismatch, and heal it.
 
@@ -124,7 +125,11 @@ class Urgent:
         `then` learns whether the last of them has ended. It may be called at once.
         """
         aim = Aim(
-            heals=True, on_concluded=on_concluded, is_pressing=is_pressing, is_for_client=True
+            heals=True,
+            on_concluded=on_concluded,
+            is_pressing=is_pressing,
+            is_patient=is_patient,
+            is_for_client=True,
         )
         self._check(span, aim, lambda outcome: then(outcome.is_complete), waits=True)
 

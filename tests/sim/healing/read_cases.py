@@ -538,6 +538,14 @@ def a_slow_disk_is_healed_before_a_partial_write(pair: Pair) -> None:
     expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
 
 
+@case
+def a_check_that_holds_a_write_ends_beside_a_slow_peer(pair: Pair) -> None:
+    delay_s = 0.75 * pair.world.timeouts.peer_timeout_s
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=delay_s):
+        write = _write_a_part_after_a_mismatch(pair, ReadCheck.HEAL)
+        pair.until(lambda: write.acked, 240.0)
+
+
 def _hold_up_with_writes(pair: Pair, check: Callable[[], object]) -> None:
     """Keep writes to the block before `AT` from the disk, while a check waits for them."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))

@@ -214,6 +214,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CONVERGENCE,
     ),
     _bug(
+        "a-slow-peer-never-answers-in-time",
+        "a_check_that_holds_a_write_ends_beside_a_slow_peer",
+        Edit("CheckedReads._start", "is_patient or is_complete", "False"),
+        Rule.CONVERGENCE,
+    ),
+    _bug(
         "a-slow-peer-in-sync-is-left-out",
         "a_read_waits_for_a_slow_peer_that_stays_in_sync",
         Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", ""),
