@@ -40,7 +40,7 @@ class Fitness(Feature):
         self.state = FitnessState(volume)
         self.examination = Examination(volume, self.state)
         self.giving_way = GivingWay(volume, self.state, roles, readiness)
-        self._slow_peers = SlowPeers(volume, self.state, verify.sectors, permits, failover)
+        self._slow_peers = SlowPeers(volume, self.state, verify, permits, failover)
         self.corruption = Corruption(volume, self.state, verify.reads, self.giving_way, readiness)
 
     def situation(self) -> list[Reason]:

@@ -12,8 +12,9 @@ from repl.core.failover.controller import Failover
 from repl.core.fitness import dismissal
 from repl.core.fitness.state import FitnessState
 from repl.core.membership.permits import AskOperator, Permits
+from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify.sectors import Sectors
+from repl.core.verify.state import VerifyState
 
 #: For this long the peer's disks must have kept stalling, and this node's must have been prompt.
 PATIENCE_S: Final = 15.0
@@ -28,13 +29,13 @@ class SlowPeers:
         self,
         volume: VolumeState,
         state: FitnessState,
-        sectors: Sectors,
+        verify: VerifyState,
         permits: Permits,
         failover: Failover | None,
     ) -> None:
         self._volume = volume
         self._state = state
-        self._sectors = sectors
+        self._verify = verify
         self._permits = permits
         self._failover = failover
         #: The peers that were left behind, and have not been in sync since.
@@ -63,11 +64,21 @@ class SlowPeers:
             return False
         if isinstance(self._permits.provider, AskOperator) or not volume.is_watched:
             return False
-        has_damage = bool(volume.listed) or self._sectors.has_recent_errors
+        has_damage = bool(volume.listed) or self._verify.sectors.has_recent_errors
+        has_damage |= self._may_heal_a_mismatch(peer)
         if has_damage or self._state.corrupts_data or self._state.report.ailments:
             return False
         needs_claim = peer.is_member and peer.terms.shares_arbiter and failover is not None
         return not (needs_claim and failover is not None and failover.arbiter.blockers())
+
+    def _may_heal_a_mismatch(self, peer: Peer) -> bool:
+        """Return whether a peer may have the only good copy of a block that is not listed yet."""
+        reads = self._verify.reads
+        theirs = self._state.report_of(peer)
+        # A check can hold all writes back. No write's timeout would then end the wait for a hang.
+        check_s = SYNC_TIMEOUT_FACTOR * self._volume.timeouts.peer_timeout_s
+        hangs = theirs is not None and theirs.wait_s > check_s
+        return bool(reads.open_checks or reads.unhealed_blocks) and not hangs
 
     def _leave_behind(self, peer: Peer) -> None:
         volume = self._volume

@@ -41,3 +41,5 @@ class ReadCounts:
     unhealed_blocks: int = 0
     #: The blocks that contradict their digests now, and are the same on all replicas.
     agreed_blocks: int = 0
+    #: The checks of mismatches that have not ended.
+    open_checks: int = 0

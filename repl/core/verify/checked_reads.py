@@ -290,6 +290,7 @@ class CheckedReads:
         if checks:
             # A write that waits already would get its lock before the check.
             self._writes.on_damage_listed()
+        self._state.reads.open_checks += len(checks)
         self._queue += checks
         self._start_checks()
 
@@ -319,6 +320,7 @@ class CheckedReads:
             if last is None and self._repeats_checks:
                 self._interrupted.append(_Check(span, then, is_patient or is_complete))
             else:
+                self._state.reads.open_checks -= 1
                 then(last)
                 self._writes.heals.end_suspicion(span)
             self._start_checks()

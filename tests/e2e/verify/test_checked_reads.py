@@ -38,6 +38,7 @@ from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, verify
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, wait_for
+from tests.support.failing_disk import FailingDisk
 
 slow = pytest.mark.slow
 LITTLE_SPACE = 'snapshot_size = "8M"'
@@ -173,6 +174,29 @@ def test_a_partial_write_that_waits_for_another_hides_no_later_mismatch(small_pa
             while client.aio_in_flight():
                 client.poll(-1)
     assert buffer.to_bytearray() == block_at(UNSAMPLED)
+
+
+@slow
+@default_cache_only
+def test_a_slow_peer_heals_a_mismatch_for_which_a_partial_write_waits(small_pair):
+    alpha, beta = small_pair.nodes
+    with FailingDisk.make(beta.folder / "disk") as disk, ThreadPoolExecutor(1) as pool:
+        beta.disk_folder = disk.mount
+        for node in small_pair.nodes:
+            node.timeouts = {"peer_timeout_s": 5}
+            node.write_config()
+        try:
+            start_covered(small_pair)
+            wait_cold(alpha, beta)
+            damage(alpha, UNSAMPLED)
+            disk.slow_down("read", 7.0)  # longer than `peer_timeout_s`, but not for ever
+            reading = pool.submit(read, alpha, UNSAMPLED)
+            time.sleep(0.5)  # the read is to meet its mismatch before the write comes
+            write(alpha, UNSAMPLED + 3072, block_at(UNSAMPLED)[3072:3584])
+            assert reading.result() == block_at(UNSAMPLED)
+        finally:
+            disk.heal()
+            beta.kill()
 
 
 def punch_hole(backing, offset):
