@@ -79,8 +79,10 @@ class Replicas:
     def end_term(self) -> None:
         """Decline all requests in flight."""
         self._term += 1
+        # With three replicas, the end of a pair's term causes a second call, which has no requests.
+        if self._facts is not None:
+            self.left_unanswered = self.unanswered
         self._facts = None
-        self.left_unanswered = self.unanswered
         ended, self._open = self._open, {}
         self._withdraw_requests()
         self.on_term_ended()

@@ -213,6 +213,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Pieces.tick", " and bool(self.replicas.unanswered)", ""),
         Rule.CONVERGENCE,
     ),
+    _of_three(
+        "a-silent-secondary-counts-as-a-delay-here",
+        "the_follower_heals_a_read_that_the_secondary_does_not_answer",
+        Edit("Replicas.end_term", "if self._facts is not None:", "if True:"),
+        Rule.UNHEALED,
+    ),
     _bug(
         "a-slow-peer-never-answers-in-time",
         "a_check_that_holds_a_write_ends_beside_a_slow_peer",

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from repl.core import actions as commands
 from repl.core.model.read_check import Answer, ReadCheck
@@ -24,7 +25,7 @@ from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, Loss
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
-from tests.sim.healing.checker import blocks_in, disk_of
+from tests.sim.healing.checker import blocks_in, disk_of, work_of
 from tests.sim.healing.read_cases import check_reads, read
 from tests.sim.healing.work import KEEPS
 from tests.sim.ledger import Op, OpKind
@@ -393,6 +394,20 @@ def a_read_of_listed_damage_outwaits_a_slow_change_of_the_generation(three: Dama
     primary.release()
     three.until(lambda: found)
     expect(not found[0].lost, Rule.READ_DAMAGE, "the read fails beside a good replica")
+
+
+@case
+def the_follower_heals_a_read_that_the_secondary_does_not_answer(three: Damaged) -> None:
+    check_reads(three.a, ReadCheck.HEAL)
+    three.rot(three.a)
+    client = Client(three.world, replace(three.scenario.plan.load, rides=0.0, resend=False))
+    client.attach_to(three.a)
+    with mock.patch.object(work_of(three.b), "_delay_s", return_value=1000.0):
+        client.submit(Op(three.world.next_version(), OpKind.READ, AT, BLOCK_BYTES, False))
+        three.run(0.3)
+        client.submit(Op(three.world.next_version(), OpKind.WRITE, AT + 1024, 512, False))
+        three.run(6 * three.world.timeouts.peer_timeout_s)
+    expect(not disk_of(three.a).flaws, Rule.UNHEALED, "the follower is never asked")
 
 
 @case
