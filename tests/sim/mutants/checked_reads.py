@@ -17,6 +17,7 @@ def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
 
 
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
+_GIVES_UP_EARLY = Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", "")
 
 
 def _unlisted_too(bug: Mutant, *also: Edit) -> Mutant:
@@ -228,7 +229,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-slow-peer-in-sync-is-left-out",
         "a_read_waits_for_a_slow_peer_that_stays_in_sync",
-        Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", ""),
+        _GIVES_UP_EARLY,
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -291,6 +292,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Rule.READ_DAMAGE,
         ),
         Edit("Urgent._list_unwritten", "self._on_seen(outcome.seen)", "pass"),
+        _GIVES_UP_EARLY,
     ),
     _bug(
         "lost-block-is-not-listed",
