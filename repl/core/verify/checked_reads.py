@@ -218,10 +218,15 @@ class CheckedReads:
         is_strict = self._state.read_check is ReadCheck.STRICT
         return self.is_on and (is_strict or not self._volume.full)
 
-    @property
-    def _repeats_checks(self) -> bool:
-        """Whether an interrupted check begins anew, so that partial writes go on waiting for it."""
-        return self._volume.is_primary and not self._volume.failed and self._may_defer
+    def _repeats_check(self, span: Span) -> bool:
+        """Return whether an interrupted check begins anew, and keeps partial writes waiting."""
+        volume = self._volume
+        if not (self.is_on and volume.is_primary) or volume.failed:
+            return False
+        # A write that waits for space can keep the check from its reservation for hours. Both ends
+        # of a span are mismatches. While they keep their digests, the read would only come back.
+        ends = span[0], sum(span) - 1
+        return self._may_defer or not any(volume.coverage.uncovered.any_in(at, 1) for at in ends)
 
     @property
     def _lists_unhealed(self) -> bool:
@@ -317,7 +322,7 @@ class CheckedReads:
             if last is not None:
                 self._revise(span, last)
             self._running -= 1
-            if last is None and self._repeats_checks:
+            if last is None and self._repeats_check(span):
                 self._interrupted.append(_Check(span, then, is_patient or is_complete))
             else:
                 self._state.reads.open_checks -= 1

@@ -546,6 +546,32 @@ def a_check_that_holds_a_write_ends_beside_a_slow_peer(pair: Pair) -> None:
         pair.until(lambda: write.acked, 240.0)
 
 
+@case
+def a_partial_write_on_a_full_disk_waits_for_a_slow_peer(pair: Pair) -> None:
+    delay_s = 1.5 * pair.world.timeouts.peer_timeout_s
+    pair.primary.turn(lambda: pair.primary.core.no_space("another write finds no space"))
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=delay_s):
+        write = _write_a_part_after_a_mismatch(pair, ReadCheck.HEAL)
+        pair.scenario.run(10 * delay_s)
+    pair.primary.turn(pair.primary.core.space_back)
+    pair.until(lambda: write.ended is not None)
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_check_does_not_outwait_a_write_on_a_full_disk(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    core, resumed = pair.primary.core, []
+    pair.primary.held.add("commits")
+    begin_write(pair, AT)
+    pair.primary.turn(lambda: core.no_space("another write finds no space"))
+    pair.primary.turn(
+        lambda: core.verification.judge_read(AT, {AT: b"rot"}, lambda: resumed.append(AT))
+    )
+    pair.scenario.run(20 * pair.world.timeouts.peer_timeout_s)
+    expect(resumed, Rule.LIVENESS, "the read waits for free space")
+
+
 def _hold_up_with_writes(pair: Pair, check: Callable[[], object]) -> None:
     """Keep writes to the block before `AT` from the disk, while a check waits for them."""
     client = Client(pair.world, replace(pair.scenario.plan.load, rides=0.0, resend=False))

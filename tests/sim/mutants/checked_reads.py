@@ -205,8 +205,20 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-new-generation-ends-a-pressing-check",
         "strict_lists_a_mismatch_although_the_generation_changes",
-        Edit("CheckedReads._start", "self._repeats_checks", "False"),
+        Edit("CheckedReads._start", "self._repeats_check(span)", "False"),
         Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-full-disk-ends-each-interrupted-check",
+        "a_partial_write_on_a_full_disk_waits_for_a_slow_peer",
+        Edit("CheckedReads._repeats_check", "volume.coverage.uncovered.any_in(at, 1)", "True"),
+        Rule.READ_DAMAGE,
+    ),
+    _bug(
+        "a-check-outwaits-a-full-disk",
+        "a_check_does_not_outwait_a_write_on_a_full_disk",
+        Edit("CheckedReads._repeats_check", "volume.coverage.uncovered.any_in(at, 1)", "False"),
+        Rule.LIVENESS,
     ),
     _bug(
         "a-slow-disk-never-ends-its-check",
