@@ -144,8 +144,11 @@ class Pieces:
         held_s = volume.now - min(self._checks.values(), default=volume.now)
         # A write that waits for a result gains from the end of a check only if a peer is late.
         awaits_peer = self._writes.heals.awaits_check and bool(self.replicas.unanswered)
-        awaits_peer &= not any(check.is_patient for check in self._checks)
-        holds_a_write = self._writes.locks.has_blocked_write or awaits_peer
+        is_patient = any(check.is_patient for check in self._checks)
+        holds_a_write = self._writes.locks.has_blocked_write or (awaits_peer and not is_patient)
+        if is_patient and not holds_a_write:
+            # A heal takes several answers, and those of other checks may come first.
+            held_s = min(held_s, volume.now - self.replicas.answered_s)
         factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
             self.replicas.end_term()

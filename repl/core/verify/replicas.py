@@ -6,6 +6,7 @@ its role nor its size changes. `Pair` adds the peer's replica.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable
 from functools import partial
 
@@ -32,6 +33,8 @@ class Replicas:
         self._open: dict[int, tuple[VerifyRequest, Then, bool]] = {}
         #: What `unanswered` was at the end of the last term.
         self.left_unanswered: set[Span] = set()
+        #: When another node has last answered a request.
+        self.answered_s = -math.inf
         #: Called when a term has ended, before the declined callbacks.
         self.on_term_ended: Callable[[], None] = lambda: None
 
@@ -111,7 +114,10 @@ class Replicas:
     def _on_result(self, number: int, result: VerifyResult) -> None:
         self.check_term()
         if (entry := self._open.pop(number, None)) is not None:
-            entry[1](result)
+            _request, then, is_remote = entry
+            if is_remote:
+                self.answered_s = self.volume.now
+            then(result)
 
     def _is_term(self, term: int) -> bool:
         return self.check_term() and self._term == term

@@ -547,6 +547,15 @@ def a_check_that_holds_a_write_ends_beside_a_slow_peer(pair: Pair) -> None:
 
 
 @case
+def a_check_ends_beside_a_slow_peer_that_keeps_answering(pair: Pair) -> None:
+    # Each answer comes within the time of a check, but the two that a heal needs do not.
+    delay_s = 2 * pair.world.timeouts.peer_timeout_s
+    with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=delay_s):
+        write = _write_a_part_after_a_mismatch(pair, ReadCheck.HEAL)
+        pair.until(lambda: write.acked, 600.0)
+
+
+@case
 def a_partial_write_on_a_full_disk_waits_for_a_slow_peer(pair: Pair) -> None:
     delay_s = 1.5 * pair.world.timeouts.peer_timeout_s
     pair.primary.turn(lambda: pair.primary.core.no_space("another write finds no space"))

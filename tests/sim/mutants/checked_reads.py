@@ -239,6 +239,12 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CONVERGENCE,
     ),
     _bug(
+        "the-answers-of-a-slow-peer-gain-no-time",
+        "a_check_ends_beside_a_slow_peer_that_keeps_answering",
+        Edit("Pieces.tick", "if is_patient and not holds_a_write:", "if False:"),
+        Rule.CONVERGENCE,
+    ),
+    _bug(
         "a-slow-peer-in-sync-is-left-out",
         "a_read_waits_for_a_slow_peer_that_stays_in_sync",
         _GIVES_UP_EARLY,
