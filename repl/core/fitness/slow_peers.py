@@ -78,6 +78,8 @@ class SlowPeers:
         # A check can hold all writes back. No write's timeout would then end the wait for a hang.
         check_s = SYNC_TIMEOUT_FACTOR * self._volume.timeouts.peer_timeout_s
         hangs = theirs is not None and theirs.wait_s > check_s
+        # On a slow disk, the checks' own reads can make another operation wait that long.
+        hangs &= self._verify.silent_s(peer.name, self._volume.now) > check_s
         return bool(reads.open_checks or reads.unhealed_blocks) and not hangs
 
     def _leave_behind(self, peer: Peer) -> None:

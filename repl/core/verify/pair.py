@@ -32,6 +32,7 @@ from repl.core.wire import Frame, PeerError, Type
 
 #: The most requests of the peer that this node works on. Further ones are declined.
 SERVED_MAX = 128
+_READS_OF_A_CHECK = (VerifyStep.EXAMINE, VerifyStep.READ)
 
 
 class Pair(Replicas):
@@ -141,13 +142,20 @@ class Pair(Replicas):
         self.ask(request, partial(collect, False), is_remote=False)
 
     def on_answer(self, frame: Frame) -> None:
-        """Handle VERIFY_ANSWER. One to a request of an earlier term is ignored."""
+        """Handle VERIFY_ANSWER. One to a request of an earlier term only counts as progress."""
         number = frame[1]
         entry = self._open.get(number)
         if number > self._number or (entry is not None and not entry[2]):
             raise PeerError("VERIFY_ANSWER: it answers no request")
-        if entry is not None:
-            self._on_result(number, requests.result_from(frame, entry[0]))
+        answered_s = self.replica.state.answered_s
+        if entry is None:
+            # Only a request that has waited for the disk outlasts its term.
+            answered_s[self.peer.name] = self.volume.now
+            return
+        result = requests.result_from(frame, entry[0])
+        if entry[0].step in _READS_OF_A_CHECK and not result.is_declined:
+            answered_s[self.peer.name] = self.volume.now
+        self._on_result(number, result)
 
     # The node that is asked.
 

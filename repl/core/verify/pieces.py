@@ -148,7 +148,7 @@ class Pieces:
         holds_a_write = self._writes.locks.has_blocked_write or (awaits_peer and not is_patient)
         if is_patient and not holds_a_write:
             # A heal takes several answers, and those of other checks may come first.
-            held_s = min(held_s, volume.now - self.replicas.answered_s)
+            held_s = min(held_s, self.replicas.silent_s)
         factor = 1 if holds_a_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
             self.replicas.end_term()

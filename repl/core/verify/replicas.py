@@ -33,8 +33,6 @@ class Replicas:
         self._open: dict[int, tuple[VerifyRequest, Then, bool]] = {}
         #: What `unanswered` was at the end of the last term.
         self.left_unanswered: set[Span] = set()
-        #: When another node has last answered a request.
-        self.answered_s = -math.inf
         #: Called when a term has ended, before the declined callbacks.
         self.on_term_ended: Callable[[], None] = lambda: None
 
@@ -63,6 +61,12 @@ class Replicas:
         """The spans of the requests that another node has yet to answer."""
         remote = (request for request, _then, is_remote in self._open.values() if is_remote)
         return {(request.offset, request.length) for request in remote}
+
+    @property
+    def silent_s(self) -> float:
+        """For how long no other replica has been read for this node."""
+        state, now_s = self.replica.state, self.volume.now
+        return min((state.silent_s(peer.name, now_s) for peer in self.others), default=math.inf)
 
     def _conditions(self) -> tuple[Hashable, ...] | None:
         volume, record = self.volume, self.volume.record
@@ -114,10 +118,7 @@ class Replicas:
     def _on_result(self, number: int, result: VerifyResult) -> None:
         self.check_term()
         if (entry := self._open.pop(number, None)) is not None:
-            _request, then, is_remote = entry
-            if is_remote:
-                self.answered_s = self.volume.now
-            then(result)
+            entry[1](result)
 
     def _is_term(self, term: int) -> bool:
         return self.check_term() and self._term == term

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from repl.core.model.differences import Differences
 from repl.core.model.read_check import ReadCheck, ReadCounts
 from repl.core.verify.sectors import Sectors
@@ -20,3 +22,9 @@ class VerifyState:
         self.sectors = sectors
         self.read_check = ReadCheck.OFF
         self.reads = ReadCounts()
+        #: By its name, when a peer has last shown that its disk gets on with this node's checks.
+        self.answered_s: dict[str, float] = {}
+
+    def silent_s(self, name: str, now_s: float) -> float:
+        """Return the time since a peer's last such answer."""
+        return now_s - self.answered_s.get(name, -math.inf)

@@ -31,3 +31,13 @@ def test_a_peer_whose_disk_hangs_is_left_behind_all_the_same(script):
     reads_of_alpha(script).open_checks = 1
     script.world.nodes["beta"].health.delay_s = 1000.0
     script.play("run 90s", "expect said PEER_LEFT_BEHIND")
+
+
+def test_a_peer_that_keeps_answering_checks_does_not_count_as_hung(script):
+    alpha = script.world.nodes["alpha"].core
+    reads_of_alpha(script).open_checks = 1
+    script.world.nodes["beta"].health.delay_s = 1000.0
+    for _ in range(9):
+        alpha.verification.state.answered_s["beta"] = alpha.state.now
+        script.play("run 10s")
+    script.play("expect not said PEER_LEFT_BEHIND")

@@ -4,7 +4,7 @@ import contextlib
 import os
 import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 
 import pytest
@@ -194,6 +194,34 @@ def test_a_slow_peer_heals_a_mismatch_for_which_a_partial_write_waits(small_pair
             time.sleep(0.5)  # the read is to meet its mismatch before the write comes
             write(alpha, UNSAMPLED + 3072, block_at(UNSAMPLED)[3072:3584])
             assert reading.result() == block_at(UNSAMPLED)
+        finally:
+            disk.heal()
+            beta.kill()
+
+
+@slow
+@default_cache_only
+def test_a_slow_peer_is_not_left_behind_for_the_queue_of_its_checks(small_pair):
+    alpha, beta = small_pair.nodes
+    end = UNSAMPLED + CHECKS_MAX * PIECE_BYTES
+    with FailingDisk.make(beta.folder / "disk") as disk, ThreadPoolExecutor(2) as pool:
+        beta.disk_folder = disk.mount
+        for node in small_pair.nodes:
+            node.timeouts = {"peer_timeout_s": 5}
+            node.write_config()
+        try:
+            start_covered(small_pair)
+            wait_cold(alpha, beta)
+            for offset in range(UNSAMPLED, end, PIECE_BYTES):
+                damage(alpha, offset)
+            disk.slow_down("read", 5.5)  # no answer comes before the first attempts end
+            reading = pool.submit(read, alpha, UNSAMPLED, end - UNSAMPLED)
+            time.sleep(0.5)  # the read is to meet its mismatches before the write comes
+            writing = pool.submit(write, alpha, UNSAMPLED + 3072, block_at(UNSAMPLED)[3072:3584])
+            wait([reading], 45)  # by then, the peer's probe has waited as long as in a hang
+            disk.heal()
+            writing.result()
+            assert reading.result() == DATA[UNSAMPLED:end]
         finally:
             disk.heal()
             beta.kill()
