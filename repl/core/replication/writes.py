@@ -338,7 +338,7 @@ class ClientWrites:
         self.locks.retry_blocked()
 
     def _hold_ahead(self, writes: list[Write]) -> None:
-        """Put writes that have given up their locks before all held requests."""
+        """Requeue unlocked writes at the head of the freeze queue, so that they restart first."""
         # All that wait for a lock go back too, so that they keep their order.
         for write in reversed(writes + self.locks.withdraw_writes()):
             self.freezes.hold_first(self._as_held(write))

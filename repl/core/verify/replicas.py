@@ -64,7 +64,7 @@ class Replicas:
 
     @property
     def silent_s(self) -> float:
-        """For how long no other replica has been read for this node."""
+        """The time since any peer last answered a check that had to read its disk."""
         state, now_s = self.replica.state, self.volume.now
         return min((state.silent_s(peer.name, now_s) for peer in self.others), default=math.inf)
 

@@ -22,9 +22,9 @@ class VerifyState:
         self.sectors = sectors
         self.read_check = ReadCheck.OFF
         self.reads = ReadCounts()
-        #: By its name, when a peer has last shown that its disk gets on with this node's checks.
+        #: By the peer's name: when it last answered a check that had to read its disk.
         self.answered_s: dict[str, float] = {}
 
     def silent_s(self, name: str, now_s: float) -> float:
-        """Return the time since a peer's last such answer."""
+        """Return the time since a peer last answered a check, or infinity if it never has."""
         return now_s - self.answered_s.get(name, -math.inf)
