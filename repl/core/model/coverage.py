@@ -139,7 +139,9 @@ class Coverage:
         self.listed: Differences = ()
         #: The same, without the blocks that have been replaced since.
         self.damaged: Differences = ()
-        #: What they list as damaged on every replica.
+        #: The blocks that reads have found damaged, but that are not listed; see `suspects.py`.
+        self.suspects: Differences = ()
+        #: What the results list as damaged on every replica.
         self.lost: Differences = ()
         self.tabled = tabled
         self.digests_id = digests_id
@@ -205,10 +207,19 @@ class Coverage:
 
     def uncondemned_damage(self, offset: int, length: int) -> list[Span]:
         """Return the whole blocks of a range whose listed damage only their digests prove."""
+        return self._uncondemned_in(self.damaged, offset, length)
+
+    def damage_replaced_by(self, offset: int, length: int) -> list[Span]:
+        """Return the `uncondemned_damage` of a write, and the suspects that it would replace."""
+        end = offset + length
+        near = [overlapping(each, offset, end) for each in (self.damaged, self.suspects)]
+        return self._uncondemned_in(union(*near), offset, length)
+
+    def _uncondemned_in(self, ranges: Differences, offset: int, length: int) -> list[Span]:
         if not self.is_on:
             return []  # without digests, no write would release a condemned block
         start, end = whole_blocks(offset, length, self.uncovered.size_bytes)
-        listed = spans_within(self.damaged, start, max(0, end - start))
+        listed = spans_within(ranges, start, max(0, end - start))
         # A block that is still listed, but uncovered, may have been overwritten since.
         covered = [part for span in listed for part in spans_in(self.uncovered, *span, False)]
         return [span for span in covered if spans_within(self.condemned.recorded, *span) != [span]]
@@ -255,7 +266,7 @@ class Coverage:
     def condemn_before_change(self, offset: int, length: int) -> bool:
         """Record the listed damage that a write replaces. True if a commit must store that."""
         self.condemned.keep_for_change([(offset, length)])
-        damaged = self.uncondemned_damage(offset, length)
+        damaged = self.damage_replaced_by(offset, length)
         if damaged:
             self.condemned.add_released(damaged)
         return bool(damaged)

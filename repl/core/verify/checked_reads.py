@@ -24,6 +24,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.state import VerifyState
+from repl.core.verify.suspects import Suspects
 from repl.core.verify.suspicion import Conclusion
 from repl.core.verify.urgent import Urgent
 
@@ -72,12 +73,14 @@ class CheckedReads:
         state: VerifyState,
         writes: ClientWrites,
         urgent: Urgent,
+        suspects: Suspects,
         on_seen: Callable[[Seen], None],
     ) -> None:
         self._volume = volume
         self._state = state
         self._writes = writes
         self._urgent = urgent
+        self._suspects = suspects
         self._on_seen = on_seen
         self._reads: dict[Op, _Read] = {}
         #: The reads that wait for writes: those writes, and the call that begins the read anew.
@@ -178,6 +181,7 @@ class CheckedReads:
             return Answer.SERVE
         if past.attempts == ATTEMPTS_MAX or doubted.items() <= past.unhealed.items():
             self._remember(doubted, {})
+            self._protect(doubted)
             return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
         _add(self._reads, {read: past})
         self._check_for(past, self._pieces_around(doubted), again)
@@ -191,7 +195,7 @@ class CheckedReads:
     def on_listed(self) -> None:
         """Forget the blocks that are now listed as damaged. Reads no longer get them unchecked."""
         if self._agreed or self._unhealed:
-            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
+            self._forget_settled()
 
     def tick(self) -> None:
         """Repeat the interrupted checks, and those of the remembered blocks."""
@@ -200,16 +204,18 @@ class CheckedReads:
             self._interrupted.clear()
             self._start_checks()
         # A peer may be back, or the blocks may have changed.
-        if not (self._agreed or self._unhealed):
+        if not (self._agreed or self._unhealed or self._suspects):
             return
         volume = self._volume
         if not self.is_on:
             self._forget([*self._agreed, *self._unhealed])
+            self._suspects.clear()
         elif not self._unawaited and self._is_retry_due:
             self._retried_s = volume.now
             self._retried_of = self._remembered_count
-            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
-            for blocks in (self._unhealed, self._agreed):
+            self._forget_settled()
+            # The suspects also have the blocks for which `_unhealed` has had no room.
+            for blocks in (self._unhealed or self._suspects, self._agreed):
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
 
     @property
@@ -235,7 +241,7 @@ class CheckedReads:
 
     @property
     def _remembered_count(self) -> int:
-        return len(self._agreed) + len(self._unhealed)
+        return len(self._agreed) + len(self._unhealed) + len(self._suspects)
 
     @property
     def _is_retry_due(self) -> bool:
@@ -361,8 +367,17 @@ class CheckedReads:
         }
         unhealed = {at: digest for at, digest in conclusion.unhealed.items() if at not in agreed}
         is_told = unhealed.keys() <= self._unhealed.keys()
-        self._forget(range(span[0], sum(span), BLOCK_BYTES))
+        checked = range(span[0], sum(span), BLOCK_BYTES)
+        self._forget(checked)
         self._remember(unhealed, agreed, is_told=is_told)
+        self._protect(unhealed, checked)
+
+    def _protect(self, unhealed: Iterable[int], checked: Iterable[int] = ()) -> None:
+        """Keep the digests of the unhealed blocks that are not listed. Release the other ones."""
+        unlisted = [at for at in unhealed if not overlapping(self._state.damaged, at, at + 1)]
+        self._suspects.update(cleared=checked, found=unlisted)
+        if unlisted:
+            self._writes.on_damage_listed()
 
     def _list(self, conclusion: Conclusion) -> None:
         """List the unhealed blocks, so that no partial write or crash turns them into data."""
@@ -383,6 +398,11 @@ class CheckedReads:
         if is_new and volume.now - self._told_s >= EVENT_GAP_S:
             self._told_s = volume.now
             volume.emit("READ_MISMATCH", offset=min(unhealed), bytes=len(unhealed) * BLOCK_BYTES)
+
+    def _forget_settled(self) -> None:
+        settled = list(filter(self._is_settled, [*self._agreed, *self._unhealed]))
+        self._forget(settled)
+        self._suspects.update(cleared=settled)
 
     def _forget(self, blocks: Iterable[int]) -> None:
         for offset in blocks:

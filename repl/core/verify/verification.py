@@ -24,6 +24,7 @@ from repl.core.model.differences import Differences, Span, blocks_of, overlappin
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
@@ -55,6 +56,7 @@ from repl.core.verify.replicas import Replicas
 from repl.core.verify.rescue import Rescue
 from repl.core.verify.sectors import Sectors
 from repl.core.verify.state import VerifyState
+from repl.core.verify.suspects import Suspects
 from repl.core.verify.sweep import Sweep
 from repl.core.verify.urgent import Urgent
 from repl.core.verify.zeroes import Zeroes
@@ -114,7 +116,10 @@ class Verification(Feature):
         self.zeroes = Zeroes(volume, self.replica, writes)
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
-        self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note)
+        self._suspects = Suspects(volume, self._guard)
+        self.checked_reads = CheckedReads(
+            volume, self.state, writes, self.urgent, self._suspects, self._note
+        )
         writes.heals.healer = PartialWrites(
             volume, self.state, lambda: self.results, self.urgent, partial(self._publish, 0.0)
         )
@@ -319,6 +324,9 @@ class Verification(Feature):
         self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
         self.digests.on_damage_found(opening.damaged)
 
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        self._hand_over_suspects()
+
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
 
@@ -442,6 +450,7 @@ class Verification(Feature):
             if checks:
                 checks.tick()
         self.urgent.tick()
+        self._hand_over_suspects()
         self.checked_reads.tick()
         if self._has_new_peer:
             self._examine_zeroes()
@@ -696,7 +705,7 @@ class Verification(Feature):
         if listed != self._listed:
             self._disputed.on_listed(results)
         if listed != self._listed or not results.damage:
-            self.digests.guard(union(results.damaged, forgotten))
+            self._guard()
         if listed != self._listed:
             self._listed = listed
             volume.listed = union(results.ranges, forgotten)
@@ -706,6 +715,18 @@ class Verification(Feature):
             self.checked_reads.on_listed()
             if volume.listed:
                 volume.commits.request()
+
+    def _guard(self) -> None:
+        """Let the digests of all known and suspected damage outlive a crash."""
+        suspects = self._volume.coverage.suspects
+        self.digests.guard(union(self.results.damaged, self._forgotten.ranges, suspects))
+
+    def _hand_over_suspects(self) -> None:
+        """Have a former primary list its suspects. Its successor must know them before a write."""
+        if self._suspects and not self._volume.is_primary:
+            self._forgotten.add(self._volume.coverage.suspects)
+            self._list(self.results)
+            self._suspects.clear()
 
     def _on_forgotten_checked(self, seen: Seen) -> None:
         self._note(seen)

@@ -544,19 +544,23 @@ def test_strict_fails_only_the_mismatch_while_the_peer_is_away(small_pair):
     assert read(alpha, 0, MIB) == DATA[:MIB]
 
 
-def fail_a_strict_read_alone(pair):
-    set_read_check(pair, "strict")
+def meet_damage_alone(pair, mode):
+    set_read_check(pair, mode)
     start_covered(pair)
     wait_cold(*pair.nodes)
     lose_beta(pair)
     damage(pair.alpha, UNSAMPLED)
-    assert_unreadable(pair.alpha, UNSAMPLED)
+    if mode == "strict":
+        assert_unreadable(pair.alpha, UNSAMPLED)
+    else:
+        assert read(pair.alpha, UNSAMPLED) != block_at(UNSAMPLED)
 
 
 @slow
 @default_cache_only
-def test_a_partial_write_does_not_hide_the_damage_that_a_strict_read_has_found(small_pair):
-    fail_a_strict_read_alone(small_pair)
+@pytest.mark.parametrize("mode", ["heal", "strict"])
+def test_a_partial_write_does_not_hide_the_damage_that_a_read_has_found(small_pair, mode):
+    meet_damage_alone(small_pair, mode)
     with contextlib.suppress(libnbd.load().Error):
         write(small_pair.alpha, UNSAMPLED + 512, block_at(UNSAMPLED)[512:1024])
     small_pair.beta.start()
@@ -566,9 +570,10 @@ def test_a_partial_write_does_not_hide_the_damage_that_a_strict_read_has_found(s
 
 @slow
 @default_cache_only
-def test_a_crash_does_not_hide_the_damage_that_a_strict_read_has_found(small_pair):
+@pytest.mark.parametrize("mode", ["heal", "strict"])
+def test_a_crash_does_not_hide_the_damage_that_a_read_has_found(small_pair, mode):
     alpha = small_pair.alpha
-    fail_a_strict_read_alone(small_pair)
+    meet_damage_alone(small_pair, mode)
     write(alpha, UNSAMPLED + BLOCK, block_at(0))
     alpha.kill()
     small_pair.start_in_sync(primary=alpha)

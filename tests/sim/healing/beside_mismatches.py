@@ -10,6 +10,7 @@ import random
 import sys
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from unittest import mock
 
 from repl.core.model.read_check import Answer, ReadCheck
@@ -26,13 +27,14 @@ from tests.sim.ledger import Op, OpKind
 from tests.sim.violation import Rule, Violation
 
 BLOCKS = range(AT, AT + 48 * BLOCK_BYTES, BLOCK_BYTES)
+MODES = (ReadCheck.HEAL, ReadCheck.STRICT)
 _DISK_WORK = ("transfers", "zeroings", "commits", "syncs", "reads")
 _PAUSES_S = (0.0, 0.0, 0.0005, 0.005, 0.05, 0.5)
 _DELAYS_S = (0.01, 0.3, 2.0, 7.0)
 
 
 class Play:
-    """One seed on a pair whose primary has `read_check = strict`."""
+    """One seed on a pair whose primary checks its reads."""
 
     def __init__(self, pair: Pair, choice: random.Random) -> None:
         self._pair = pair
@@ -130,14 +132,14 @@ class Play:
             expect(is_safe or not is_there, Rule.READ_DAMAGE, f"a write hides the byte {place}")
 
 
-def play(seed: int) -> int:
+def play(seed: int, mode: ReadCheck) -> int:
     """Return how many flaws the seed's reads have met. Raises `Violation`."""
     choice = random.Random(seed)
     with (
         paired(block_shift=choice.choice((12, 12, 13))) as pair,
         mock.patch.object(zeroings, "PIECE_BYTES", 2 * BLOCK_BYTES),
     ):
-        check_reads(pair.primary, ReadCheck.STRICT)
+        check_reads(pair.primary, mode)
         if choice.random() < 0.5:
             pair.primary.core.parts.writes.trims.peer_saves = lambda: True
         played = Play(pair, choice)
@@ -148,13 +150,13 @@ def play(seed: int) -> int:
 def main(first: int, last: int) -> int:
     """Print the seeds that fail, and return the exit status."""
     failed, met = 0, 0
-    for seed in range(first, last + 1):
+    for seed, mode in product(range(first, last + 1), MODES):
         try:
-            met += play(seed)
+            met += play(seed, mode)
         except Violation as error:
-            print(f"seed {seed}: {error}", flush=True)
+            print(f"seed {seed} with {mode.value}: {error}", flush=True)
             failed += 1
-    print(f"{failed} seeds have failed. In the others, reads have met {met} flaws.")
+    print(f"{failed} runs have failed. In the others, reads have met {met} flaws.")
     return int(failed > 0)
 
 

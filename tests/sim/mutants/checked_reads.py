@@ -16,6 +16,11 @@ def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
     return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.damage_cases")
 
 
+def _of_suspects(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
+    cases = "tests.sim.healing.suspect_cases"
+    return Mutant(name, *edit, frozenset(rules), case=case, cases=cases)
+
+
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
 _GIVES_UP_EARLY = Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", "")
 
@@ -26,6 +31,30 @@ def _unlisted_too(bug: Mutant, *also: Edit) -> Mutant:
 
 
 MUTANTS: tuple[Mutant, ...] = (
+    _of_suspects(
+        "a-partial-write-ignores-served-damage",
+        "a_partial_write_spares_the_good_copy",
+        Edit("PartialWrites._own_damage_in", " + covered", ""),
+        Rule.READ_DAMAGE,
+    ),
+    _of_suspects(
+        "served-damage-is-not-guarded",
+        "a_crash_under_an_intent_spares_the_good_copy",
+        Edit("Verification._guard", "ranges, suspects)", "ranges)"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_suspects(
+        "a-write-uncovers-served-damage-without-a-mark",
+        "a_crash_in_a_whole_write_spares_the_good_copy",
+        Edit("Coverage.damage_replaced_by", "self.damaged, self.suspects", "self.damaged,"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_suspects(
+        "a-former-primary-keeps-served-damage-to-itself",
+        "a_partial_write_after_a_switch_hides_nothing",
+        Edit("Verification._hand_over_suspects", "not self._volume.is_primary", "False"),
+        Rule.READ_DAMAGE,
+    ),
     _bug(
         "mismatch-is-served-at-once",
         "a_read_heals_its_block",

@@ -1,0 +1,188 @@
+"""With `heal`, a read has got a damaged block while the peer with the good copy was away.
+
+`python -m tests.sim.healing.suspect_cases NAME` plays one case for the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from unittest import mock
+
+from repl.core.model.read_check import Answer, ReadCheck
+from repl.core.verify import checked_reads
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.healing import seeds
+from tests.sim.healing.cases import AT, Pair, paired
+from tests.sim.healing.checker import disk_of
+from tests.sim.healing.read_cases import begin_write, check_reads, expect, expect_unlisted, read
+from tests.sim.ledger import Op, OpKind
+from tests.sim.violation import Rule, Violation
+
+CASES: dict[str, Callable[[Pair], None]] = {}
+
+
+def case(play: Callable[[Pair], None]) -> Callable[[Pair], None]:
+    CASES[play.__name__] = play
+    return play
+
+
+def serve_damage(pair: Pair, offset: int = AT) -> None:
+    pair.checker.plant(pair.primary, offset, 1)
+    expect(read(pair.scenario, offset) is Answer.SERVE, Rule.ACCUSED, "it is not served")
+
+
+def change(pair: Pair, offset: int, length: int, kind: OpKind = OpKind.WRITE) -> Op:
+    (op,) = seeds.ask(pair.scenario, [(kind, offset, length)], 30.0)
+    expect(op.ended is not None, Rule.LIVENESS, f"{op} does not end")
+    return op
+
+
+def restart_primary(pair: Pair) -> None:
+    """Start the stopped or crashed primary, and promote it without its peer."""
+    pair.until(lambda: not pair.primary.running)
+    pair.primary.start()
+    pair.scenario.run(30.0)  # a node that has just started waits for its peer
+    pair.world.promote(pair.primary)
+    pair.until(lambda: pair.primary.serving)
+    check_reads(pair.primary, ReadCheck.HEAL)
+
+
+def expect_good_copy(pair: Pair) -> None:
+    """Bring the peer back. No read may then get the damage, on either node."""
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    read(pair.scenario)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect(not disk_of(pair.secondary).flaws, Rule.READ_DAMAGE, "the good copy is overwritten")
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the damage passes for data")
+
+
+@case
+def a_partial_write_spares_the_good_copy(pair: Pair) -> None:
+    serve_damage(pair)
+    change(pair, AT + 1024, 512)
+    expect_good_copy(pair)
+
+
+@case
+def a_partial_trim_spares_the_good_copy(pair: Pair) -> None:
+    serve_damage(pair)
+    change(pair, AT + 1024, 2 * BLOCK_BYTES, OpKind.TRIM)
+    expect_good_copy(pair)
+
+
+@case
+def a_partial_write_spares_the_good_copy_of_more_blocks_than_are_remembered(pair: Pair) -> None:
+    with mock.patch.object(checked_reads, "REMEMBERED_MAX", 1):
+        serve_damage(pair)
+        serve_damage(pair, 0)
+        change(pair, AT + 1024, 512)
+        expect_good_copy(pair)
+
+
+@case
+def the_peer_heals_more_blocks_than_are_remembered(pair: Pair) -> None:
+    with mock.patch.object(checked_reads, "REMEMBERED_MAX", 1):
+        for offset in range(0, 8 * BLOCK_BYTES, 2 * BLOCK_BYTES):
+            serve_damage(pair, offset)
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect(not disk_of(pair.primary).flaws, Rule.UNHEALED, "a block stays damaged")
+    expect(not pair.primary.core.record.guarded, Rule.UNHEALED, "writes stay out of the lane")
+
+
+@case
+def a_partial_write_is_healed_first_once_the_peer_is_back(pair: Pair) -> None:
+    serve_damage(pair)
+    with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        expect(change(pair, AT + 1024, 512).acked, Rule.CONVERGENCE, "the write fails")
+    expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+@case
+def a_whole_write_replaces_the_block_and_lists_nothing(pair: Pair) -> None:
+    serve_damage(pair)
+    expect(change(pair, AT, BLOCK_BYTES).acked, Rule.CONVERGENCE, "the write fails")
+    expect(change(pair, AT + 1024, 512).acked, Rule.CONVERGENCE, "the next write fails")
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect_unlisted(pair.primary)
+    expect(not pair.primary.core.record.guarded, Rule.UNHEALED, "writes stay out of the lane")
+
+
+@case
+def a_crash_under_an_intent_spares_the_good_copy(pair: Pair) -> None:
+    serve_damage(pair)
+    change(pair, AT + BLOCK_BYTES, BLOCK_BYTES)
+    pair.primary.crash()
+    restart_primary(pair)
+    expect_good_copy(pair)
+
+
+@case
+def a_crash_in_a_whole_write_spares_the_good_copy(pair: Pair) -> None:
+    serve_damage(pair)
+    pair.primary.held.add("transfers")
+    begin_write(pair, AT)
+    pair.scenario.run(1.0)
+    pair.primary.crash()
+    pair.primary.release()
+    restart_primary(pair)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    is_hidden = disk_of(pair.primary).flaws and not pair.primary.core.has_damage(AT, BLOCK_BYTES)
+    expect(not is_hidden, Rule.READ_DAMAGE, "the damage passes for data")
+
+
+@case
+def a_partial_write_after_a_restart_spares_the_good_copy(pair: Pair) -> None:
+    serve_damage(pair)
+    pair.primary.stop()
+    restart_primary(pair)
+    change(pair, AT + 1024, 512)
+    expect_good_copy(pair)
+
+
+@case
+def a_partial_write_after_a_switch_hides_nothing(pair: Pair) -> None:
+    serve_damage(pair)
+    with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        pair.primary.demote(lambda _verdict: None)
+        pair.until(lambda: pair.world.primary() is None)
+        pair.scenario.run(1.0)
+        pair.world.promote(pair.secondary)
+        pair.until(lambda: pair.secondary.serving)
+        change(pair, AT + 1024, 512)
+        pair.scenario.run(10.0)
+    is_hidden = disk_of(pair.primary).flaws and not pair.primary.core.has_damage(AT, BLOCK_BYTES)
+    expect(not is_hidden, Rule.READ_DAMAGE, "the write hides the damage")
+
+
+def play(name: str) -> None:
+    """Play a case. Raises `Violation`."""
+    # A background pass would list the damage before any read has met it.
+    with paired() as pair, seeds.without_background_passes():
+        check_reads(pair.primary, ReadCheck.HEAL)
+        pair.lose_secondary()
+        CASES[name](pair)
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
