@@ -89,6 +89,8 @@ class CheckedReads:
         self._covered_then: dict[Op, int] = {}
         self._agreed: Mismatches = {}
         self._unhealed: Mismatches = {}
+        #: The mismatches since the last `protect_unchecked` for which no check has a result.
+        self._unchecked: set[int] = set()
         #: The checks that have not begun, and the number of those that have.
         self._queue: deque[_Check] = deque()
         self._running = 0
@@ -184,6 +186,7 @@ class CheckedReads:
             self._protect(doubted)
             return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
         _add(self._reads, {read: past})
+        self._unchecked.update(doubted)
         self._check_for(past, self._pieces_around(doubted), again)
         return Answer.WAIT
 
@@ -196,6 +199,12 @@ class CheckedReads:
         """Forget the blocks that are now listed as damaged. Reads no longer get them unchecked."""
         if self._agreed or self._unhealed:
             self._forget_settled()
+
+    def protect_unchecked(self) -> None:
+        """Make suspects of the mismatches whose checks last. A quick heal needs no such commit."""
+        if self._unchecked:
+            unchecked, self._unchecked = self._unchecked, set()
+            self._protect(unchecked)
 
     def tick(self) -> None:
         """Repeat the interrupted checks, and those of the remembered blocks."""
@@ -214,8 +223,9 @@ class CheckedReads:
             self._retried_s = volume.now
             self._retried_of = self._remembered_count
             self._forget_settled()
-            # The suspects also have the blocks for which `_unhealed` has had no room.
-            for blocks in (self._unhealed or self._suspects, self._agreed):
+            # Those are the blocks without a result, or for which `_unhealed` has had no room.
+            other = () if self._state.reads.open_checks else self._suspects
+            for blocks in (self._unhealed or other, self._agreed):
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
 
     @property
@@ -368,6 +378,7 @@ class CheckedReads:
         unhealed = {at: digest for at, digest in conclusion.unhealed.items() if at not in agreed}
         is_told = unhealed.keys() <= self._unhealed.keys()
         checked = range(span[0], sum(span), BLOCK_BYTES)
+        self._unchecked.difference_update(checked)
         self._forget(checked)
         self._remember(unhealed, agreed, is_told=is_told)
         self._protect(unhealed, checked)

@@ -1,4 +1,4 @@
-"""The blocks in which a primary's reads have met a mismatch that no check could heal or list.
+"""The blocks in which a primary's reads have met a mismatch that no check has resolved.
 
 Clients may still get them, but another replica may have the only good copy. So **such a block
 never loses its digest unnoticed.** It is guarded like listed damage, and the partial-write rule

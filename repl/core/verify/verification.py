@@ -325,7 +325,7 @@ class Verification(Feature):
         self.digests.on_damage_found(opening.damaged)
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
-        self._hand_over_suspects()
+        self._update_suspects()
 
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
@@ -450,7 +450,7 @@ class Verification(Feature):
             if checks:
                 checks.tick()
         self.urgent.tick()
-        self._hand_over_suspects()
+        self._update_suspects()
         self.checked_reads.tick()
         if self._has_new_peer:
             self._examine_zeroes()
@@ -721,8 +721,9 @@ class Verification(Feature):
         suspects = self._volume.coverage.suspects
         self.digests.guard(union(self.results.damaged, self._forgotten.ranges, suspects))
 
-    def _hand_over_suspects(self) -> None:
-        """Have a former primary list its suspects. Its successor must know them before a write."""
+    def _update_suspects(self) -> None:
+        """Add the new suspects. A former primary lists all, because its successor must know."""
+        self.checked_reads.protect_unchecked()
         if self._suspects and not self._volume.is_primary:
             self._forgotten.add(self._volume.coverage.suspects)
             self._list(self.results)

@@ -164,6 +164,26 @@ def a_partial_write_after_a_switch_hides_nothing(pair: Pair) -> None:
     expect(not is_hidden, Rule.READ_DAMAGE, "the write hides the damage")
 
 
+def read_during_the_wait_for_the_peer(pair: Pair) -> None:
+    """Return while the check of a read's mismatch waits for a peer that has just crashed."""
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    change(pair, AT + BLOCK_BYTES, BLOCK_BYTES)
+    pair.secondary.crash()
+    pair.checker.plant(pair.primary, AT, 1)
+    (op,) = seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 0.5)
+    assert pair.primary.core.verification.state.reads.open_checks and not op.acked
+
+
+@case
+def a_crash_during_the_check_hides_nothing(pair: Pair) -> None:
+    read_during_the_wait_for_the_peer(pair)
+    pair.primary.crash()
+    pair.primary.start()
+    pair.scenario.run(1.0)
+    expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "the damage passes for data")
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     # A background pass would list the damage before any read has met it.

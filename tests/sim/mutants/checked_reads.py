@@ -22,12 +22,18 @@ def _of_suspects(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
 
 
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
+_UNGUARDED = Edit("CheckedReads.protect_unchecked", "self._protect(unchecked)", "pass")
 _GIVES_UP_EARLY = Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", "")
 
 
 def _unlisted_too(bug: Mutant, *also: Edit) -> Mutant:
     """Also remove the second defence: each check lists the damage that has a good copy."""
     return replace(bug, also=(_UNLISTED, *also))
+
+
+def _unguarded_too(bug: Mutant) -> Mutant:
+    """Also remove the second defence: a mismatch is a suspect while its check lasts."""
+    return replace(bug, also=(_UNGUARDED,))
 
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -50,9 +56,15 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _of_suspects(
+        "a-mismatch-is-not-guarded-during-its-check",
+        "a_crash_during_the_check_hides_nothing",
+        _UNGUARDED,
+        Rule.READ_DAMAGE,
+    ),
+    _of_suspects(
         "a-former-primary-keeps-served-damage-to-itself",
         "a_partial_write_after_a_switch_hides_nothing",
-        Edit("Verification._hand_over_suspects", "not self._volume.is_primary", "False"),
+        Edit("Verification._update_suspects", "not self._volume.is_primary", "False"),
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -195,11 +207,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("CheckedReads._start", "is_pressing=self._lists_unhealed", "is_pressing=False"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "write-gets-between-an-interrupted-check-and-the-next",
-        "strict_lists_a_mismatch_whose_peer_does_not_answer",
-        Edit("Heals.judge", "self.meets_suspicion(write)", "False"),
-        Rule.READ_DAMAGE,
+    _unguarded_too(
+        _bug(
+            "write-gets-between-an-interrupted-check-and-the-next",
+            "strict_lists_a_mismatch_whose_peer_does_not_answer",
+            Edit("Heals.judge", "self.meets_suspicion(write)", "False"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "a-waiting-write-passes-a-later-mismatch",
@@ -219,11 +233,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Trims._continue", "self._heals.meets_suspicion(rest)", "False"),
         Rule.READ_DAMAGE,
     ),
-    _of_three(
-        "write-passes-a-postponed-check",
-        "a_partial_write_waits_for_the_check_that_a_new_generation_postpones",
-        Edit("ClientWrites.write", " or self.heals.suspected", ""),
-        Rule.READ_DAMAGE,
+    _unguarded_too(
+        _of_three(
+            "write-passes-a-postponed-check",
+            "a_partial_write_waits_for_the_check_that_a_new_generation_postpones",
+            Edit("ClientWrites.write", " or self.heals.suspected", ""),
+            Rule.READ_DAMAGE,
+        )
     ),
     _of_three(
         "a-slow-generation-change-leaves-the-peer-out",
@@ -231,17 +247,21 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Urgent._check_with", "self._outwaits_change(link, aim)", "False"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "a-new-generation-ends-a-pressing-check",
-        "strict_lists_a_mismatch_although_the_generation_changes",
-        Edit("CheckedReads._start", "self._repeats_check(span)", "False"),
-        Rule.READ_DAMAGE,
+    _unguarded_too(
+        _bug(
+            "a-new-generation-ends-a-pressing-check",
+            "strict_lists_a_mismatch_although_the_generation_changes",
+            Edit("CheckedReads._start", "self._repeats_check(span)", "False"),
+            Rule.READ_DAMAGE,
+        )
     ),
-    _bug(
-        "a-full-disk-ends-each-interrupted-check",
-        "a_partial_write_on_a_full_disk_waits_for_a_slow_peer",
-        Edit("CheckedReads._repeats_check", "volume.coverage.uncovered.any_in(at, 1)", "True"),
-        Rule.READ_DAMAGE,
+    _unguarded_too(
+        _bug(
+            "a-full-disk-ends-each-interrupted-check",
+            "a_partial_write_on_a_full_disk_waits_for_a_slow_peer",
+            Edit("CheckedReads._repeats_check", "volume.coverage.uncovered.any_in(at, 1)", "True"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "a-check-outwaits-a-full-disk",
