@@ -364,7 +364,7 @@ class ClientWrites:
         if not volume.coverage.guards.has_digest_in(*span):
             return False
         save_number = self._request_save(write) if volume.gate.saves else 0
-        damaged = volume.coverage.damage_replaced_by(write.offset, write.length)
+        damaged = volume.coverage.uncondemned_damage(write.offset, write.length)
         if not (save_number or damaged):
             return False
         if not volume.intents.make_hot(*span, write.number):

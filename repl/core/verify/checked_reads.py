@@ -377,7 +377,8 @@ class CheckedReads:
         }
         unhealed = {at: digest for at, digest in conclusion.unhealed.items() if at not in agreed}
         is_told = unhealed.keys() <= self._unhealed.keys()
-        checked = range(span[0], sum(span), BLOCK_BYTES)
+        # A read error may pass, and the damage would then be back.
+        checked = blocks_of([span]) - conclusion.unread
         self._unchecked.difference_update(checked)
         self._forget(checked)
         self._remember(unhealed, agreed, is_told=is_told)

@@ -16,7 +16,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, blocks_of
 from repl.core.model.read_check import Mismatches
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
-from repl.core.verify.proof import beyond_doubt
+from repl.core.verify.proof import beyond_doubt, compare
 from repl.core.verify.requests import stored_of
 from repl.core.wire import DIGEST_BYTES
 
@@ -32,6 +32,8 @@ class Conclusion:
     agreed: Mismatches
     #: The remaining ones that are not proven to be damaged.
     unhealed: Mismatches
+    #: The blocks that this replica could not read, so that the check says nothing of them.
+    unread: set[int]
     #: What the check has shown of this replica alone.
     seen_here: Seen
     #: The replicas that have answered.
@@ -60,7 +62,10 @@ def conclude(
 
     proven = [seen.within(span) for span in spans_of(start, seen.end - start, listed | healed)]
     healed_blocks = len(blocks_of(seen.healed[node_id]))
-    return Conclusion(proven, healed_blocks, agreed, unhealed, seen.of_leader(), seen.node_ids)
+    unreadable = compare(here.data, here.data).unreadable_here
+    unread = blocks_of(spans_of(start, seen.end - start, unreadable))
+    seen_here = seen.of_leader()
+    return Conclusion(proven, healed_blocks, agreed, unhealed, unread, seen_here, seen.node_ids)
 
 
 def _contradicted(answer: VerifyResult) -> dict[int, bytes]:

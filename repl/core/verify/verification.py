@@ -718,8 +718,9 @@ class Verification(Feature):
 
     def _guard(self) -> None:
         """Let the digests of all known and suspected damage outlive a crash."""
-        suspects = self._volume.coverage.suspects
-        self.digests.guard(union(self.results.damaged, self._forgotten.ranges, suspects))
+        volume = self._volume
+        unlisted = union(self._forgotten.ranges, volume.coverage.suspects)
+        self.digests.guard(guards.to_guard(self.results.damaged, unlisted, volume.size_bytes))
 
     def _update_suspects(self) -> None:
         """Add the new suspects. A former primary lists all, because its successor must know."""

@@ -23,6 +23,7 @@ def _of_suspects(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
 
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
 _UNGUARDED = Edit("CheckedReads.protect_unchecked", "self._protect(unchecked)", "pass")
+_UNCONDEMNED = Edit("Coverage._known_damage", "self.damaged, self.suspects", "self.damaged,")
 _GIVES_UP_EARLY = Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", "")
 
 
@@ -36,6 +37,11 @@ def _unguarded_too(bug: Mutant) -> Mutant:
     return replace(bug, also=(_UNGUARDED,))
 
 
+def _uncondemned_too(bug: Mutant) -> Mutant:
+    """Also remove the second defence: a replica refuses a write to a part of a suspect."""
+    return replace(bug, also=(_UNCONDEMNED,))
+
+
 MUTANTS: tuple[Mutant, ...] = (
     _of_suspects(
         "a-partial-write-ignores-served-damage",
@@ -46,13 +52,13 @@ MUTANTS: tuple[Mutant, ...] = (
     _of_suspects(
         "served-damage-is-not-guarded",
         "a_crash_under_an_intent_spares_the_good_copy",
-        Edit("Verification._guard", "ranges, suspects)", "ranges)"),
+        Edit("Verification._guard", "ranges, volume.coverage.suspects)", "ranges)"),
         Rule.READ_DAMAGE,
     ),
     _of_suspects(
         "a-write-uncovers-served-damage-without-a-mark",
         "a_crash_in_a_whole_write_spares_the_good_copy",
-        Edit("Coverage.damage_replaced_by", "self.damaged, self.suspects", "self.damaged,"),
+        _UNCONDEMNED,
         Rule.READ_DAMAGE,
     ),
     _of_suspects(
@@ -61,11 +67,13 @@ MUTANTS: tuple[Mutant, ...] = (
         _UNGUARDED,
         Rule.READ_DAMAGE,
     ),
-    _of_suspects(
-        "a-former-primary-keeps-served-damage-to-itself",
-        "a_partial_write_after_a_switch_hides_nothing",
-        Edit("Verification._update_suspects", "not self._volume.is_primary", "False"),
-        Rule.READ_DAMAGE,
+    _uncondemned_too(
+        _of_suspects(
+            "a-former-primary-keeps-served-damage-to-itself",
+            "a_partial_write_after_a_switch_hides_nothing",
+            Edit("Verification._update_suspects", "not self._volume.is_primary", "False"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "mismatch-is-served-at-once",
