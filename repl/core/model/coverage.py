@@ -139,10 +139,7 @@ class Coverage:
         self.listed: Differences = ()
         #: The same, without the blocks that have been replaced since.
         self.damaged: Differences = ()
-        #: The blocks that reads have found damaged, but that are not listed; see `suspects.py`.
-        #: Wherever listed damage is condemned before it loses its digest, these are too.
-        self.suspects: Differences = ()
-        #: What the results list as damaged on every replica.
+        #: What they list as damaged on every replica.
         self.lost: Differences = ()
         self.tabled = tabled
         self.digests_id = digests_id
@@ -207,19 +204,14 @@ class Coverage:
         self.condemned.release_for_change(offset, length, self.uncovered.size_bytes)
 
     def uncondemned_damage(self, offset: int, length: int) -> list[Span]:
-        """Return the whole blocks of a range whose known damage only their digests prove."""
+        """Return the whole blocks of a range whose listed damage only their digests prove."""
         if not self.is_on:
             return []  # without digests, no write would release a condemned block
         start, end = whole_blocks(offset, length, self.uncovered.size_bytes)
-        listed = spans_within(self._known_damage(start, end), start, max(0, end - start))
+        listed = spans_within(self.damaged, start, max(0, end - start))
         # A block that is still listed, but uncovered, may have been overwritten since.
         covered = [part for span in listed for part in spans_in(self.uncovered, *span, False)]
         return [span for span in covered if spans_within(self.condemned.recorded, *span) != [span]]
-
-    def _known_damage(self, start: int, end: int) -> Differences:
-        """Return the ranges of the listed damage and of the suspects that meet a range."""
-        near = [overlapping(each, start, end) for each in (self.damaged, self.suspects)]
-        return union(*near)
 
     def damage_beside(self, offset: int, length: int) -> list[Span]:
         """Return the `uncondemned_damage` that a change would uncover without replacing it."""
@@ -295,7 +287,7 @@ class Coverage:
         Any other lost block is condemned already, unless the set has had no room for it.
         """
         end = offset + length
-        listed = self._known_damage(offset, end)
+        listed = overlapping(self.damaged, offset, end)
         is_crowded = len(self.damaged) + len(self.condemned.recorded) >= RANGES_MAX
         if is_crowded or self.condemned.has_overflowed:
             return spans_within(listed, offset, length)
@@ -445,7 +437,7 @@ class Coverage:
 
     def _with_listed(self, condemned: Differences, offset: int, length: int) -> Differences:
         """Add the listed damage of a range. Its table may be damaged, which no scan has noticed."""
-        if not (self.damaged or self.suspects):
+        if not self.damaged:
             return condemned
         damaged = self.uncondemned_damage(offset, length)
         spans = [part for span in damaged for part in self._unexcused(*span)]

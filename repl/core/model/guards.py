@@ -12,15 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.differences import (
-    BLOCK_BYTES,
-    Difference,
-    Differences,
-    Span,
-    bounded,
-    overlapping,
-    union,
-)
+from repl.core.model.differences import Difference, Differences, Span, bounded, overlapping
 
 #: The volume record holds so many ranges. A wider range is safe, and only makes more writes wait.
 RANGES_MAX: Final = 128
@@ -42,21 +34,6 @@ def covers(damaged: Differences, guarded: Differences) -> bool:
     return all(
         any(it.start <= each.start and each.end <= it.end for it in wanted) for each in guarded
     )
-
-
-def to_guard(listed: Differences, unlisted: Differences, size_bytes: int) -> Differences:
-    """Return ranges that have both kinds of damage, and that tell a start of the unlisted kind.
-
-    A start looks for unlisted damage only if the list does not call for all guarded ranges. The
-    list may do that all the same: its ranges are joined, and include those of other replicas.
-    """
-    ranges = union(listed, unlisted)
-    if not (unlisted and covers(listed, ranges_of(stored_form(ranges)))):
-        return ranges
-    first = ranges_of(stored_form(listed))[0]
-    start = max(first.start - BLOCK_BYTES, 0)
-    end = min(first.end + BLOCK_BYTES, size_bytes)
-    return union(ranges, ranges_of((start, end)))
 
 
 class Guards:

@@ -60,12 +60,6 @@ class Heals:
         self._known: tuple[Differences | tuple[Span, ...], ...] = ()
 
     @property
-    def knows_damage(self) -> bool:
-        """Whether any block is listed, condemned, or left unhealed by a read's check."""
-        coverage = self._volume.coverage
-        return bool(self._volume.listed or coverage.condemned.ranges or coverage.suspects)
-
-    @property
     def is_running(self) -> bool:
         """Whether a heal is in progress. Its write must then stay the first held request."""
         return _FREEZE in self._freezes.reasons
@@ -110,7 +104,7 @@ class Heals:
         before = self._known
         coverage = self._volume.coverage
         # New damage of this replica may lie in a range that is listed for another reason.
-        damage = self._volume.listed, coverage.listed, coverage.condemned.ranges, coverage.suspects
+        damage = self._volume.listed, coverage.listed, coverage.condemned.ranges
         self._known = (*damage, tuple(self.suspected))
         # A write may proceed after a heal that has left the damage. It must not repeat that heal.
         return self._known != before and any(self._known)
@@ -135,7 +129,7 @@ class Heals:
             return
 
         def on_healed(verdict: Verdict) -> None:
-            if not self.knows_damage:
+            if not (self._volume.listed or self._volume.coverage.condemned.ranges):
                 verdict = Verdict.PROCEED  # no damage is left for the write to hide
             if self.meets_suspicion(write):
                 self._freezes.freeze(_FREEZE_FOR_CHECK)

@@ -106,7 +106,7 @@ class ClientWrites:
         write = Write(op, kind, offset, length, fua)
         if self.freezes.is_frozen:
             self.freezes.hold(self._as_held(write))
-        elif self.heals.knows_damage or self.heals.suspected:
+        elif self._volume.listed or self._volume.coverage.condemned.ranges or self.heals.suspected:
             self._on_verdict(write, self.heals.judge(write))
         elif self.locks.lock(write):
             self._begin(write)
@@ -885,7 +885,7 @@ def _send_pieces(peer: Peer, write: Write, flags: int) -> int:
     end = offset + write.length
     # A cut inside a damaged block would make two partial writes, and neither replaces it.
     coverage = peer.volume.coverage
-    known = (peer.volume.listed, coverage.condemned.recorded, coverage.suspects)
+    known = (peer.volume.listed, coverage.condemned.recorded)
     meets_damage = any(overlapping(ranges, offset, end) for ranges in known)
     while end - offset > PAYLOAD_BYTES_MAX:
         count = PAYLOAD_BYTES_MAX - (offset % BLOCK_BYTES if meets_damage else 0)

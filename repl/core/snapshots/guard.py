@@ -10,9 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from repl.core.model.condemned import spans_within
 from repl.core.model.coverage import Cover
-from repl.core.model.differences import Span, overlapping, union
+from repl.core.model.differences import Span, overlapping
 from repl.core.model.snapshot_index import BACKUP, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
 from repl.core.state.volume_state import VolumeState
@@ -53,16 +52,11 @@ class SaveGuard:
         for offset, length in writes:
             if is_backing_up or self._affords(1 + length // CHECK_BYTES):
                 covers += coverage.covers_of_unsaved(offset, length)
-            elif self._verify.damaged or coverage.suspects:
-                for span in self._known_damage_in(offset, length):
-                    covers += coverage.covers_of_unsaved(*span)
+            elif self._verify.damaged:
+                for start, end, _ in overlapping(self._verify.damaged, offset, offset + length):
+                    start, end = max(start, offset), min(end, offset + length)
+                    covers += coverage.covers_of_unsaved(start, end - start)
         return tuple(covers)
-
-    def _known_damage_in(self, offset: int, length: int) -> list[Span]:
-        """Return the parts of a range that are listed, or in which a read has met a mismatch."""
-        known = self._verify.damaged, self._volume.coverage.suspects
-        near = [overlapping(each, offset, offset + length) for each in known]
-        return spans_within(union(*near), offset, length)
 
     def _affords(self, checks: int) -> bool:
         if checks > self._checks:

@@ -23,8 +23,8 @@ from repl.core.model.write import Write
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
+from repl.core.verify.served_damage import ServedDamage
 from repl.core.verify.state import VerifyState
-from repl.core.verify.suspects import Suspects
 from repl.core.verify.suspicion import Conclusion
 from repl.core.verify.urgent import Urgent
 
@@ -49,8 +49,8 @@ class _Check(NamedTuple):
 
     span: Span
     then: Callable[[Conclusion | None], None]
-    #: An earlier attempt has ended before a replica in sync had answered.
-    is_patient: bool = False
+    #: So many attempts have ended before a replica in sync had answered.
+    unanswered: int = 0
 
 
 @dataclass(slots=True)
@@ -73,14 +73,12 @@ class CheckedReads:
         state: VerifyState,
         writes: ClientWrites,
         urgent: Urgent,
-        suspects: Suspects,
         on_seen: Callable[[Seen], None],
     ) -> None:
         self._volume = volume
         self._state = state
         self._writes = writes
         self._urgent = urgent
-        self._suspects = suspects
         self._on_seen = on_seen
         self._reads: dict[Op, _Read] = {}
         #: The reads that wait for writes: those writes, and the call that begins the read anew.
@@ -89,8 +87,7 @@ class CheckedReads:
         self._covered_then: dict[Op, int] = {}
         self._agreed: Mismatches = {}
         self._unhealed: Mismatches = {}
-        #: The mismatches since the last `protect_unchecked` for which no check has a result.
-        self._unchecked: set[int] = set()
+        self._served = ServedDamage(volume, state)
         #: The checks that have not begun, and the number of those that have.
         self._queue: deque[_Check] = deque()
         self._running = 0
@@ -183,12 +180,20 @@ class CheckedReads:
             return Answer.SERVE
         if past.attempts == ATTEMPTS_MAX or doubted.items() <= past.unhealed.items():
             self._remember(doubted, {})
-            self._protect(doubted)
             return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
         _add(self._reads, {read: past})
-        self._unchecked.update(doubted)
         self._check_for(past, self._pieces_around(doubted), again)
         return Answer.WAIT
+
+    def still_lost(self, lost: list[Span], read: Span) -> list[Span]:
+        """Return the listed blocks for which a read fails; see `ServedDamage.still_lost`."""
+        return self._served.still_lost(lost, read, has_supplier=bool(self._urgent.supplier_ids))
+
+    def on_verified(self, damaged: list[Span]) -> None:
+        """Stop serving the damage that a verify has confirmed on this replica."""
+        if damaged and self._served:
+            self._served.discard(blocks_of(damaged))
+            self.on_listed()
 
     def heal_listed(self, blocks: Iterable[int]) -> None:
         """Heal listed damage that another replica has supplied to a read."""
@@ -196,15 +201,9 @@ class CheckedReads:
             self._check_unawaited(blocks)
 
     def on_listed(self) -> None:
-        """Forget the blocks that are now listed as damaged. Reads no longer get them unchecked."""
+        """Forget the blocks that are now listed as damaged, and that reads no longer get."""
         if self._agreed or self._unhealed:
-            self._forget_settled()
-
-    def protect_unchecked(self) -> None:
-        """Make suspects of the mismatches whose checks last. A quick heal needs no such commit."""
-        if self._unchecked:
-            unchecked, self._unchecked = self._unchecked, set()
-            self._protect(unchecked)
+            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
 
     def tick(self) -> None:
         """Repeat the interrupted checks, and those of the remembered blocks."""
@@ -212,27 +211,24 @@ class CheckedReads:
             self._queue += self._interrupted
             self._interrupted.clear()
             self._start_checks()
+        self._served.tick()
         # A peer may be back, or the blocks may have changed.
-        if not (self._agreed or self._unhealed or self._suspects):
+        if not (self._agreed or self._unhealed):
             return
         volume = self._volume
         if not self.is_on:
             self._forget([*self._agreed, *self._unhealed])
-            self._suspects.clear()
         elif not self._unawaited and self._is_retry_due:
             self._retried_s = volume.now
             self._retried_of = self._remembered_count
-            self._forget_settled()
-            # Those are the blocks without a result, or for which `_unhealed` has had no room.
-            other = () if self._state.reads.open_checks else self._suspects
-            for blocks in (self._unhealed or other, self._agreed):
+            self._forget(filter(self._is_settled, [*self._agreed, *self._unhealed]))
+            for blocks in (self._unhealed, self._agreed):
                 self._check_unawaited(list(islice(blocks, RETRIED_MAX)))
 
     @property
     def _may_defer(self) -> bool:
         """Whether reads wait for writes. On a full disk that can take hours, so it needs strict."""
-        is_strict = self._state.read_check is ReadCheck.STRICT
-        return self.is_on and (is_strict or not self._volume.full)
+        return self.is_on and (self._is_strict or not self._volume.full)
 
     def _repeats_check(self, span: Span) -> bool:
         """Return whether an interrupted check begins anew, and keeps partial writes waiting."""
@@ -245,13 +241,17 @@ class CheckedReads:
         return self._may_defer or not any(volume.coverage.uncovered.any_in(at, 1) for at in ends)
 
     @property
-    def _lists_unhealed(self) -> bool:
-        """Whether listing an unhealed block makes no further read fail."""
+    def _is_strict(self) -> bool:
         return self._state.read_check is ReadCheck.STRICT
 
     @property
+    def _lists_unhealed(self) -> bool:
+        """Whether an unhealed block is listed. Without a peer, there is no good copy to protect."""
+        return self._is_strict or bool(self._volume.peers)
+
+    @property
     def _remembered_count(self) -> int:
-        return len(self._agreed) + len(self._unhealed) + len(self._suspects)
+        return len(self._agreed) + len(self._unhealed)
 
     @property
     def _is_retry_due(self) -> bool:
@@ -261,7 +261,8 @@ class CheckedReads:
 
     def _is_settled(self, offset: int) -> bool:
         """Return whether a block has lost its digest, or is listed and awaits no heal."""
-        awaits_heal = self._lists_unhealed and offset in self._unhealed and self._volume.peers
+        is_of_a_read = self._is_strict or offset in self._served
+        awaits_heal = is_of_a_read and offset in self._unhealed and self._volume.peers
         is_listed = not awaits_heal and bool(overlapping(self._state.damaged, offset, offset + 1))
         return is_listed or self._volume.coverage.uncovered.any_in(offset, 1)
 
@@ -325,7 +326,7 @@ class CheckedReads:
         self._is_starting = False
 
     def _start(self, check: _Check) -> None:
-        span, then, is_patient = check
+        span, then, unanswered = check
         conclusions: list[Conclusion] = []
 
         def on_concluded(conclusion: Conclusion) -> None:
@@ -339,7 +340,7 @@ class CheckedReads:
                 self._revise(span, last)
             self._running -= 1
             if last is None and self._repeats_check(span):
-                self._interrupted.append(_Check(span, then, is_patient or is_complete))
+                self._interrupted.append(_Check(span, then, unanswered + is_complete))
             else:
                 self._state.reads.open_checks -= 1
                 then(last)
@@ -347,13 +348,16 @@ class CheckedReads:
             self._start_checks()
 
         # A crash could hide the damage during a wait. Once it is listed, the read waits.
+        is_pressing = self._is_strict or (self._lists_unhealed and not unanswered)
+        # The second attempt asks the replicas in turn, so that a slow one does not delay the other.
+        is_patient = unanswered > 1
         self._urgent.suspect(
-            span, on_concluded, on_ended, is_pressing=self._lists_unhealed, is_patient=is_patient
+            span, on_concluded, on_ended, is_pressing=is_pressing, is_patient=is_patient
         )
 
     def _gives_up_early(self, conclusions: list[Conclusion]) -> bool:
         """Return whether a check would have damage served that a replica in sync may yet heal."""
-        if self._lists_unhealed or not conclusions[-1].unhealed:
+        if self._is_strict or not conclusions[-1].unhealed:
             return False
         answered = {node_id for each in conclusions for node_id in each.node_ids}
         return self._volume.is_primary and not self._urgent.supplier_ids <= answered
@@ -377,19 +381,10 @@ class CheckedReads:
         }
         unhealed = {at: digest for at, digest in conclusion.unhealed.items() if at not in agreed}
         is_told = unhealed.keys() <= self._unhealed.keys()
-        # A read error may pass, and the damage would then be back.
-        checked = blocks_of([span]) - conclusion.unread
-        self._unchecked.difference_update(checked)
+        checked = range(span[0], sum(span), BLOCK_BYTES)
+        self._served.discard(at for at in checked if at not in unhealed and at not in agreed)
         self._forget(checked)
         self._remember(unhealed, agreed, is_told=is_told)
-        self._protect(unhealed, checked)
-
-    def _protect(self, unhealed: Iterable[int], checked: Iterable[int] = ()) -> None:
-        """Keep the digests of the unhealed blocks that are not listed. Release the other ones."""
-        unlisted = [at for at in unhealed if not overlapping(self._state.damaged, at, at + 1)]
-        self._suspects.update(cleared=checked, found=unlisted)
-        if unlisted:
-            self._writes.on_damage_listed()
 
     def _list(self, conclusion: Conclusion) -> None:
         """List the unhealed blocks, so that no partial write or crash turns them into data."""
@@ -397,6 +392,8 @@ class CheckedReads:
         unhealed = (at for at, it in conclusion.unhealed.items() if self._agreed.get(at) != it)
         damaged = blocks_of(seen.damaged[seen.node_ids[0]]).intersection(unhealed)
         new = [at for at in damaged if not overlapping(self._state.damaged, at, at + 1)]
+        if not self._is_strict:
+            self._served.add(new)
         mask = mask_of(seen.start, [(at, 1) for at in new])
         for span in spans_of(seen.start, seen.end - seen.start, mask):
             self._on_seen(seen.within(span))
@@ -410,11 +407,6 @@ class CheckedReads:
         if is_new and volume.now - self._told_s >= EVENT_GAP_S:
             self._told_s = volume.now
             volume.emit("READ_MISMATCH", offset=min(unhealed), bytes=len(unhealed) * BLOCK_BYTES)
-
-    def _forget_settled(self) -> None:
-        settled = list(filter(self._is_settled, [*self._agreed, *self._unhealed]))
-        self._forget(settled)
-        self._suspects.update(cleared=settled)
 
     def _forget(self, blocks: Iterable[int]) -> None:
         for offset in blocks:

@@ -2,9 +2,6 @@
 
 The list is missing or outdated then. The record does not say which replica is damaged in these
 ranges. So **they count as damaged on this replica until it has read them again.**
-
-The blocks of `suspects.py` are guarded but not listed, so a start finds them here too.
-A demotion adds them.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ from collections.abc import Callable
 
 from repl.core.model import guards
 from repl.core.model.damage import Seen
-from repl.core.model.differences import BLOCK_BYTES, Difference, Differences, revise, union
+from repl.core.model.differences import BLOCK_BYTES, Difference, Differences, revise
 from repl.core.model.verify_results import VerifyRun
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.sweep import Sweep
@@ -40,13 +37,7 @@ class Forgotten:
     def on_opened(self, listed: Differences, guarded: Differences) -> None:
         """Compare the stored list with the record's guarded ranges."""
         if not guards.covers(listed, guarded):
-            self.add(guarded)
-
-    def add(self, ranges: Differences) -> None:
-        """Let these ranges count as damaged too, and begin the self-check anew."""
-        doubted = tuple([Difference(start, end, BLOCK_BYTES) for start, end, _ in ranges])
-        self.ranges = union(self.ranges, doubted)
-        self.stop()
+            self.ranges = tuple([Difference(start, end, BLOCK_BYTES) for start, end, _ in guarded])
 
     def work(self) -> None:
         """Begin or continue the self-check. An inconsistent replica waits for its resync."""

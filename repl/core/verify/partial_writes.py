@@ -1,12 +1,10 @@
-"""Writes that would remove the digest of a damaged block without replacing the block.
+"""Writes that would remove the digest of a listed damaged block without replacing the block.
 
 **The partial-write rule.** Such a block is healed first. If this node cannot get its content, a
 write to a part of it is rejected, as a disk rejects one to a part of a bad sector. Otherwise the
 damaged rest of the block would pass for data, and a resync would copy it over the good one.
 
-That holds for listed damage, and for the blocks of `suspects.py`, which the attempt then lists.
-
-Above 1 TiB, it also holds for a write to another block with the same bit in `uncovered`.
+Above 1 TiB, that also holds for a write to another block with the same bit in `uncovered`.
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from repl.core.model.coverage import spans_in
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched
@@ -58,7 +55,9 @@ class PartialWrites:
 
         def on_healed(healed: Fetched) -> None:
             self._publish()  # a replica refuses the write as long as its list has the block
-            lost = self._own_damage_in(rests) if healed.is_interrupted else healed.unreadable
+            lost = (
+                _within(self._state.damaged, rests) if healed.is_interrupted else healed.unreadable
+            )
             if lost and self._is_rolling_back:
                 # A rollback cannot end without each of its writes.
                 self._volume.coverage.condemn_beside(offset, length)
@@ -94,15 +93,7 @@ class PartialWrites:
         results = self._results()
         in_sync = [peer for peer in self._volume.named() if peer.phase in _IN_SYNC]
         theirs = [results.damage_of(peer.node_id).ranges for peer in in_sync]
-        elsewhere = [part for each in theirs for part in _within(each, bounds)]
-        return self._own_damage_in(bounds) + elsewhere
-
-    def _own_damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
-        coverage = self._volume.coverage
-        # A suspect without a digest has been overwritten since.
-        suspects = _within(coverage.suspects, bounds)
-        covered = [part for span in suspects for part in spans_in(coverage.uncovered, *span, False)]
-        return _within(self._state.damaged, bounds) + covered
+        return [part for each in (self._state.damaged, *theirs) for part in _within(each, bounds)]
 
 
 def _within(ranges: Differences, bounds: list[tuple[int, int]]) -> list[Span]:

@@ -1,9 +1,9 @@
 """What a check may conclude about blocks in which a client's read has met a mismatch.
 
-**A mismatch is a suspicion, and never a verdict.** Listed damage fails later reads, so a block is
-listed only if another replica has it intact, or if all replicas were asked and differ in it.
+**A mismatch is a suspicion, and never a verdict.** A block is proven to be damaged only if another
+replica has it intact, or if all replicas were asked and differ in it.
 Zeroes and a condemned copy count as a difference, for the reasons that `beyond_doubt` gives.
-With `strict`, reads of an unhealed block fail anyway, so it is listed too.
+Any other mismatch is unhealed. `served_damage.py` says what becomes of it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, blocks_of
 from repl.core.model.read_check import Mismatches
 from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
-from repl.core.verify.proof import beyond_doubt, compare
+from repl.core.verify.proof import beyond_doubt
 from repl.core.verify.requests import stored_of
 from repl.core.wire import DIGEST_BYTES
 
@@ -32,8 +32,6 @@ class Conclusion:
     agreed: Mismatches
     #: The remaining ones that are not proven to be damaged.
     unhealed: Mismatches
-    #: The blocks that this replica could not read, so that the check says nothing of them.
-    unread: set[int]
     #: What the check has shown of this replica alone.
     seen_here: Seen
     #: The replicas that have answered.
@@ -62,10 +60,7 @@ def conclude(
 
     proven = [seen.within(span) for span in spans_of(start, seen.end - start, listed | healed)]
     healed_blocks = len(blocks_of(seen.healed[node_id]))
-    unreadable = compare(here.data, here.data).unreadable_here
-    unread = blocks_of(spans_of(start, seen.end - start, unreadable))
-    seen_here = seen.of_leader()
-    return Conclusion(proven, healed_blocks, agreed, unhealed, unread, seen_here, seen.node_ids)
+    return Conclusion(proven, healed_blocks, agreed, unhealed, seen.of_leader(), seen.node_ids)
 
 
 def _contradicted(answer: VerifyResult) -> dict[int, bytes]:

@@ -24,7 +24,6 @@ from repl.core.model.differences import Differences, Span, blocks_of, overlappin
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
-from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
@@ -56,7 +55,6 @@ from repl.core.verify.replicas import Replicas
 from repl.core.verify.rescue import Rescue
 from repl.core.verify.sectors import Sectors
 from repl.core.verify.state import VerifyState
-from repl.core.verify.suspects import Suspects
 from repl.core.verify.sweep import Sweep
 from repl.core.verify.urgent import Urgent
 from repl.core.verify.zeroes import Zeroes
@@ -116,10 +114,7 @@ class Verification(Feature):
         self.zeroes = Zeroes(volume, self.replica, writes)
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
-        self._suspects = Suspects(volume, self._guard)
-        self.checked_reads = CheckedReads(
-            volume, self.state, writes, self.urgent, self._suspects, self._note
-        )
+        self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note)
         writes.heals.healer = PartialWrites(
             volume, self.state, lambda: self.results, self.urgent, partial(self._publish, 0.0)
         )
@@ -216,6 +211,7 @@ class Verification(Feature):
         cut = [(max(each.start, offset), min(each.end, end)) for each in found]
 
         def on_fetched(fetched: Fetched) -> None:
+            fetched.lost = self.checked_reads.still_lost(fetched.lost, (offset, length))
             then(fetched)
             supplied = [(at, len(data)) for at, data in fetched.patches]
             self.checked_reads.heal_listed(blocks_of(supplied))
@@ -323,9 +319,6 @@ class Verification(Feature):
     def on_opening(self, opening: Opening) -> None:
         self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
         self.digests.on_damage_found(opening.damaged)
-
-    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
-        self._update_suspects()
 
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
@@ -450,7 +443,6 @@ class Verification(Feature):
             if checks:
                 checks.tick()
         self.urgent.tick()
-        self._update_suspects()
         self.checked_reads.tick()
         if self._has_new_peer:
             self._examine_zeroes()
@@ -636,6 +628,7 @@ class Verification(Feature):
         revised = self.results.record(seen, repaired_bytes, now_s, self._replica_count)
         advanced = revised.advance(seen.end, repaired_bytes)
         self._change(advanced.stop_on_new_damage(self.results, now_s))
+        self.checked_reads.on_verified(seen.damaged.get(self._volume.record.node_id, []))
 
     def on_damage_seen(self, seen: Seen) -> None:
         if self._sweep is None or self._sweep.is_over:
@@ -705,7 +698,7 @@ class Verification(Feature):
         if listed != self._listed:
             self._disputed.on_listed(results)
         if listed != self._listed or not results.damage:
-            self._guard()
+            self.digests.guard(union(results.damaged, forgotten))
         if listed != self._listed:
             self._listed = listed
             volume.listed = union(results.ranges, forgotten)
@@ -715,20 +708,6 @@ class Verification(Feature):
             self.checked_reads.on_listed()
             if volume.listed:
                 volume.commits.request()
-
-    def _guard(self) -> None:
-        """Let the digests of all known and suspected damage outlive a crash."""
-        volume = self._volume
-        unlisted = union(self._forgotten.ranges, volume.coverage.suspects)
-        self.digests.guard(guards.to_guard(self.results.damaged, unlisted, volume.size_bytes))
-
-    def _update_suspects(self) -> None:
-        """Add the new suspects. A former primary lists all, because its successor must know."""
-        self.checked_reads.protect_unchecked()
-        if self._suspects and not self._volume.is_primary:
-            self._forgotten.add(self._volume.coverage.suspects)
-            self._list(self.results)
-            self._suspects.clear()
 
     def _on_forgotten_checked(self, seen: Seen) -> None:
         self._note(seen)

@@ -53,11 +53,11 @@ def _against_unhealed(volume: VolumeStatus, *, is_strict: bool) -> Advice:
         ),
     )
     if is_strict:
-        return waiting  # the damage is listed already
+        return waiting  # its reads fail already
     return Advice(
         waiting,
         Step(
-            "if the peer is lost, list the damage, which makes its reads fail",
+            "if the peer is lost, confirm the damage, which makes its reads fail",
             f"replctl verify {name} --alone",
         ),
     )

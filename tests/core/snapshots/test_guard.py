@@ -63,11 +63,3 @@ def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(vo
     assert checked(guard, [span]) == [(3 * BLOCK, BLOCK)]
     volume.now += 1
     assert checked(guard, [span]) == [span]
-
-
-def test_beyond_the_budget_the_mismatch_of_a_read_is_checked(volume):
-    guard = SaveGuard(volume, SimpleNamespace(damaged=()))
-    span = (0, 4 * BLOCK)
-    checked(guard, [span] * CHECKS_MAX)
-    volume.coverage.suspects = (Difference(BLOCK, 2 * BLOCK, BLOCK),)
-    assert checked(guard, [span]) == [(BLOCK, BLOCK)]

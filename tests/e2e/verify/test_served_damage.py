@@ -10,7 +10,15 @@ from repl.core.verify.checked_reads import RETRY_S
 from repl.disk.replica.digests import TABLE_BYTES, TABLES_OFFSET
 from tests.e2e.disks.test_listed_damage import NEW, failing_disk_of
 from tests.e2e.verify.test_checked_reads import lose_beta, meet_damage_alone
-from tests.e2e.verify.test_damage import BLOCK, block_at, block_of, read, start_covered, write
+from tests.e2e.verify.test_damage import (
+    BLOCK,
+    assert_unreadable,
+    block_at,
+    block_of,
+    read,
+    start_covered,
+    write,
+)
 from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec
@@ -48,6 +56,20 @@ def test_it_outlives_a_grow_that_makes_it_share_a_bit_with_a_written_block():
         # As with listed damage, the grow has removed the block's digest on both nodes.
         verify(pair.alpha, *REPAIR, "beta")
         assert read(pair.alpha, UNSAMPLED, 2 * BLOCK) == block_at(UNSAMPLED) + NEW
+
+
+def test_it_is_still_served_after_a_partial_write_has_failed(small_pair):
+    alpha = small_pair.alpha
+    meet_damage_alone(small_pair, "heal")
+    with pytest.raises(libnbd.load().Error):
+        write(alpha, UNSAMPLED + 512, NEW[:512])
+    assert read(alpha, UNSAMPLED) == block_of(alpha, UNSAMPLED)
+
+
+def test_it_is_not_served_once_a_verify_has_confirmed_it(small_pair):
+    meet_damage_alone(small_pair, "heal")
+    verify(small_pair.alpha, "--alone", exit_status=10)
+    assert_unreadable(small_pair.alpha, UNSAMPLED)
 
 
 def test_it_outlives_its_stored_digest(small_pair):

@@ -57,6 +57,13 @@ def read(scenario: Scenario, offset: int = AT, length: int = BLOCK_BYTES) -> Ans
     return work_of(node).reads.answers.get(op)
 
 
+def verify_alone(pair: Pair) -> None:
+    seeds._order(pair.scenario, pair.primary, VerifyOrder(is_alone=True))
+    verification = pair.primary.core.verification
+    pair.scenario.run(1.0)
+    pair.until(lambda: verification.results.run and not verification.results.running)
+
+
 def expect_healed(node: Node) -> None:
     expect(not disk_of(node).flaws, Rule.UNHEALED, f"{node.name} keeps its damage")
     expect(not node.core.state.listed, Rule.UNHEALED, "the block stays listed")
@@ -362,11 +369,10 @@ def a_misread_is_only_read_again(pair: Pair) -> None:
 
 
 @case
-def heal_serves_a_mismatch_without_a_peer_and_lists_nothing(pair: Pair) -> None:
+def heal_serves_a_mismatch_without_a_peer(pair: Pair) -> None:
     pair.lose_secondary()
     pair.checker.plant(pair.primary, AT, 1)
     expect(read(pair.scenario) is Answer.SERVE, Rule.ACCUSED, "it is not served")
-    expect_unlisted(pair.primary)
 
 
 @case
@@ -726,6 +732,7 @@ def a_held_read_asks_the_peer_that_has_returned_since_its_check(pair: Pair) -> N
         pair.until(pair.world.established)
         pair.primary.turn(lambda: freezes.thaw("any reason"))
         pair.until(lambda: op.acked)
+        pair.scenario.run(1.0)
     expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the read gets the damage")
 
 
@@ -744,13 +751,12 @@ def a_read_waits_again_for_a_peer_that_has_been_back(pair: Pair) -> None:
 
 
 @case
-def listing_a_block_ends_its_finding_at_once(pair: Pair) -> None:
+def a_verify_ends_the_finding_at_once(pair: Pair) -> None:
     pair.lose_secondary()
     pair.checker.plant(pair.primary, AT, 1)
     read(pair.scenario)
     with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
-        seeds._order(pair.scenario, pair.primary, VerifyOrder(is_alone=True))
-        pair.until(lambda: pair.primary.core.damaged)
+        verify_alone(pair)
     counts = pair.primary.core.verification.state.reads
     expect(not counts.unhealed_blocks, Rule.UNHEALED, "the finding stays")
 
@@ -760,7 +766,7 @@ def a_write_ends_the_finding(pair: Pair) -> None:
     pair.lose_secondary()
     pair.checker.plant(pair.primary, AT, 1)
     read(pair.scenario)
-    pair.write(AT)
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
     pair.scenario.run(2 * checked_reads.RETRY_S)
     counts = pair.primary.core.verification.state.reads
     expect(not counts.unhealed_blocks, Rule.UNHEALED, "the finding stays")

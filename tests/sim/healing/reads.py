@@ -98,6 +98,12 @@ class ReadWork:
             self._check_served(op, fetched)
         return answer
 
+    def excused(self, listed: dict[int, Flaw]) -> list[int]:
+        """Return the places of the listed flaws that `heal` serves, as only reads have met them."""
+        served = self._node.core.verification.checked_reads._served
+        is_heal = self.mode is ReadCheck.HEAL
+        return [place for place in listed if is_heal and block_of(place) in served]
+
     def _again(self, op: Op) -> None:
         if op in self._node.client_port._in_flight:
             self._node.core.client_read(op)

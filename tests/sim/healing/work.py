@@ -313,6 +313,8 @@ class DigestWork:
 
         def on_fetched(fetched: Fetched) -> None:
             self.checker.on_fetched(node, fetched)
+            for place in self.reads.excused(listed):
+                del listed[place]
             node.later(0.0, lambda: read(fetched))
 
         plain = Fetched()

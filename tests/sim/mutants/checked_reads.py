@@ -16,14 +16,12 @@ def _of_three(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
     return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.three.damage_cases")
 
 
-def _of_suspects(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
-    cases = "tests.sim.healing.suspect_cases"
-    return Mutant(name, *edit, frozenset(rules), case=case, cases=cases)
+def _of_served(name: str, case: str, edit: Edit, *rules: Rule) -> Mutant:
+    return Mutant(name, *edit, frozenset(rules), case=case, cases="tests.sim.healing.served_cases")
 
 
 _UNLISTED = Edit("Pieces.check", "self.replicas.replica.on_seen(seen)", "pass")
-_UNGUARDED = Edit("CheckedReads.protect_unchecked", "self._protect(unchecked)", "pass")
-_UNCONDEMNED = Edit("Coverage._known_damage", "self.damaged, self.suspects", "self.damaged,")
+_ONLY_REMEMBERED = Edit("CheckedReads._lists_unhealed", " or bool(self._volume.peers)", "")
 _GIVES_UP_EARLY = Edit("CheckedReads._start", " and not self._gives_up_early(conclusions)", "")
 
 
@@ -32,48 +30,41 @@ def _unlisted_too(bug: Mutant, *also: Edit) -> Mutant:
     return replace(bug, also=(_UNLISTED, *also))
 
 
-def _unguarded_too(bug: Mutant) -> Mutant:
-    """Also remove the second defence: a mismatch is a suspect while its check lasts."""
-    return replace(bug, also=(_UNGUARDED,))
-
-
-def _uncondemned_too(bug: Mutant) -> Mutant:
-    """Also remove the second defence: a replica refuses a write to a part of a suspect."""
-    return replace(bug, also=(_UNCONDEMNED,))
+def _only_remembered_too(bug: Mutant) -> Mutant:
+    """Also remove the second defence: `heal` lists what a check has left unhealed."""
+    return replace(bug, also=(_ONLY_REMEMBERED, *bug.also))
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    _of_suspects(
-        "a-partial-write-ignores-served-damage",
+    _of_served(
+        "heal-does-not-list-what-it-serves",
         "a_partial_write_spares_the_good_copy",
-        Edit("PartialWrites._own_damage_in", " + covered", ""),
+        _ONLY_REMEMBERED,
         Rule.READ_DAMAGE,
     ),
-    _of_suspects(
-        "served-damage-is-not-guarded",
-        "a_crash_under_an_intent_spares_the_good_copy",
-        Edit("Verification._guard", "ranges, volume.coverage.suspects)", "ranges)"),
+    _of_served(
+        "heal-fails-the-reads-of-what-it-has-listed",
+        "later_reads_are_served_too",
+        Edit("CheckedReads._list", "self._served.add(new)", "pass"),
+        Rule.ACCUSED,
+    ),
+    _of_served(
+        "heal-serves-all-listed-damage",
+        "damage_that_a_verify_has_listed_is_not_served_beside_it",
+        Edit("ServedDamage._is_excepted", "offset in self._blocks and ", ""),
         Rule.READ_DAMAGE,
     ),
-    _of_suspects(
-        "a-write-uncovers-served-damage-without-a-mark",
-        "a_crash_in_a_whole_write_spares_the_good_copy",
-        _UNCONDEMNED,
+    _of_served(
+        "heal-serves-what-a-verify-has-confirmed",
+        "a_verify_makes_the_reads_fail",
+        Edit("CheckedReads.on_verified", "if damaged and self._served:", "if False:"),
         Rule.READ_DAMAGE,
     ),
-    _of_suspects(
-        "a-mismatch-is-not-guarded-during-its-check",
-        "a_crash_during_the_check_hides_nothing",
-        _UNGUARDED,
+    _of_served(
+        "heal-serves-a-part-of-a-block-beside-a-replica-in-sync",
+        "no_part_is_served_beside_a_slow_peer",
+        Edit("ServedDamage.still_lost", "has_supplier and not is_compared", "False"),
         Rule.READ_DAMAGE,
-    ),
-    _uncondemned_too(
-        _of_suspects(
-            "a-former-primary-keeps-served-damage-to-itself",
-            "a_partial_write_after_a_switch_hides_nothing",
-            Edit("Verification._update_suspects", "not self._volume.is_primary", "False"),
-            Rule.READ_DAMAGE,
-        )
     ),
     _bug(
         "mismatch-is-served-at-once",
@@ -96,7 +87,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "strict-read-passes-a-write-on-a-full-disk",
         "a_strict_read_waits_for_a_write_on_a_full_disk",
-        Edit("CheckedReads._may_defer", "is_strict or ", ""),
+        Edit("CheckedReads._may_defer", "self._is_strict or ", ""),
         Rule.READ_DAMAGE,
     ),
     _bug(
@@ -113,7 +104,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _bug(
         "heal-fails-without-a-peer",
-        "heal_serves_a_mismatch_without_a_peer_and_lists_nothing",
+        "heal_serves_a_mismatch_without_a_peer",
         Edit("CheckedReads.judge", "is ReadCheck.STRICT", "is not ReadCheck.OFF"),
         Rule.ACCUSED,
     ),
@@ -155,11 +146,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("ClientWrites._judge_waiting_anew", "locks.overtaken, ", ""),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "an-interrupted-check-lists-nothing",
-        "an_interrupted_heal_lists_its_damage",
-        _UNLISTED,
-        Rule.READ_DAMAGE,
+    _only_remembered_too(
+        _bug(
+            "an-interrupted-check-lists-nothing",
+            "an_interrupted_heal_lists_its_damage",
+            _UNLISTED,
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "a-stopped-sweep-lists-nothing",
@@ -212,16 +205,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "strict-waits-with-an-unlisted-mismatch",
         "strict_lists_a_mismatch_before_it_waits_for_the_peer",
-        Edit("CheckedReads._start", "is_pressing=self._lists_unhealed", "is_pressing=False"),
+        Edit("CheckedReads._start", "is_pressing=is_pressing", "is_pressing=False"),
         Rule.READ_DAMAGE,
     ),
-    _unguarded_too(
-        _bug(
-            "write-gets-between-an-interrupted-check-and-the-next",
-            "strict_lists_a_mismatch_whose_peer_does_not_answer",
-            Edit("Heals.judge", "self.meets_suspicion(write)", "False"),
-            Rule.READ_DAMAGE,
-        )
+    _bug(
+        "write-gets-between-an-interrupted-check-and-the-next",
+        "strict_lists_a_mismatch_whose_peer_does_not_answer",
+        Edit("Heals.judge", "self.meets_suspicion(write)", "False"),
+        Rule.READ_DAMAGE,
     ),
     _bug(
         "a-waiting-write-passes-a-later-mismatch",
@@ -241,13 +232,11 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Trims._continue", "self._heals.meets_suspicion(rest)", "False"),
         Rule.READ_DAMAGE,
     ),
-    _unguarded_too(
-        _of_three(
-            "write-passes-a-postponed-check",
-            "a_partial_write_waits_for_the_check_that_a_new_generation_postpones",
-            Edit("ClientWrites.write", " or self.heals.suspected", ""),
-            Rule.READ_DAMAGE,
-        )
+    _of_three(
+        "write-passes-a-postponed-check",
+        "a_partial_write_waits_for_the_check_that_a_new_generation_postpones",
+        Edit("ClientWrites.write", " or self.heals.suspected", ""),
+        Rule.READ_DAMAGE,
     ),
     _of_three(
         "a-slow-generation-change-leaves-the-peer-out",
@@ -255,15 +244,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Urgent._check_with", "self._outwaits_change(link, aim)", "False"),
         Rule.READ_DAMAGE,
     ),
-    _unguarded_too(
-        _bug(
-            "a-new-generation-ends-a-pressing-check",
-            "strict_lists_a_mismatch_although_the_generation_changes",
-            Edit("CheckedReads._start", "self._repeats_check(span)", "False"),
-            Rule.READ_DAMAGE,
-        )
+    _bug(
+        "a-new-generation-ends-a-pressing-check",
+        "strict_lists_a_mismatch_although_the_generation_changes",
+        Edit("CheckedReads._start", "self._repeats_check(span)", "False"),
+        Rule.READ_DAMAGE,
     ),
-    _unguarded_too(
+    _only_remembered_too(
         _bug(
             "a-full-disk-ends-each-interrupted-check",
             "a_partial_write_on_a_full_disk_waits_for_a_slow_peer",
@@ -292,7 +279,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "a-slow-peer-never-answers-in-time",
         "a_check_that_holds_a_write_ends_beside_a_slow_peer",
-        Edit("CheckedReads._start", "is_patient or is_complete", "False"),
+        Edit("CheckedReads._start", "unanswered > 1", "False"),
         Rule.CONVERGENCE,
     ),
     _bug(
@@ -307,11 +294,13 @@ MUTANTS: tuple[Mutant, ...] = (
         _GIVES_UP_EARLY,
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "a-read-relies-on-a-check-from-before-the-peer-returned",
-        "a_held_read_asks_the_peer_that_has_returned_since_its_check",
-        Edit("CheckedReads.judge", "self._urgent.supplier_ids - each", "False"),
-        Rule.READ_DAMAGE,
+    _only_remembered_too(
+        _bug(
+            "a-read-relies-on-a-check-from-before-the-peer-returned",
+            "a_held_read_asks_the_peer_that_has_returned_since_its_check",
+            Edit("CheckedReads.judge", "self._urgent.supplier_ids - each", "False"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "a-check-that-was-held-up-here-leaves-the-peer-out",
@@ -355,7 +344,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _bug(
         "suspicion-alone-is-listed",
-        "heal_serves_a_mismatch_without_a_peer_and_lists_nothing",
+        "heal_serves_a_mismatch_without_a_peer",
         Edit("conclude", "listed = damaged & good_elsewhere", "listed = damaged"),
         Rule.ACCUSED,
     ),
@@ -368,12 +357,15 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         Edit("Urgent._list_unwritten", "self._on_seen(outcome.seen)", "pass"),
         _GIVES_UP_EARLY,
+        _ONLY_REMEMBERED,
     ),
-    _bug(
-        "lost-block-is-not-listed",
-        "a_lost_block_is_listed_although_no_more_can_be_condemned",
-        Edit("conclude", "listed |= damaged & unequal", "pass"),
-        Rule.READ_DAMAGE,
+    _only_remembered_too(
+        _bug(
+            "lost-block-is-not-listed",
+            "a_lost_block_is_listed_although_no_more_can_be_condemned",
+            Edit("conclude", "listed |= damaged & unequal", "pass"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _of_three(
         "a-silent-replica-voids-the-proof-of-the-other-two",

@@ -1,6 +1,6 @@
 """With `heal`, a read has got a damaged block while the peer with the good copy was away.
 
-`python -m tests.sim.healing.suspect_cases NAME` plays one case for the hunt of a mutant.
+`python -m tests.sim.healing.served_cases NAME` plays one case for the hunt of a mutant.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from repl.core.verify import checked_reads
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
-from tests.sim.healing.checker import disk_of
-from tests.sim.healing.read_cases import begin_write, check_reads, expect, expect_unlisted, read
+from tests.sim.healing.checker import disk_of, work_of
+from tests.sim.healing.read_cases import begin_write, check_reads, expect, read, verify_alone
 from tests.sim.ledger import Op, OpKind
 from tests.sim.violation import Rule, Violation
 
@@ -74,27 +74,6 @@ def a_partial_trim_spares_the_good_copy(pair: Pair) -> None:
 
 
 @case
-def a_partial_write_spares_the_good_copy_of_more_blocks_than_are_remembered(pair: Pair) -> None:
-    with mock.patch.object(checked_reads, "REMEMBERED_MAX", 1):
-        serve_damage(pair)
-        serve_damage(pair, 0)
-        change(pair, AT + 1024, 512)
-        expect_good_copy(pair)
-
-
-@case
-def the_peer_heals_more_blocks_than_are_remembered(pair: Pair) -> None:
-    with mock.patch.object(checked_reads, "REMEMBERED_MAX", 1):
-        for offset in range(0, 8 * BLOCK_BYTES, 2 * BLOCK_BYTES):
-            serve_damage(pair, offset)
-        pair.secondary.start()
-        pair.until(pair.world.established)
-        pair.scenario.run(2 * checked_reads.RETRY_S)
-    expect(not disk_of(pair.primary).flaws, Rule.UNHEALED, "a block stays damaged")
-    expect(not pair.primary.core.record.guarded, Rule.UNHEALED, "writes stay out of the lane")
-
-
-@case
 def a_partial_write_is_healed_first_once_the_peer_is_back(pair: Pair) -> None:
     serve_damage(pair)
     with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
@@ -102,16 +81,6 @@ def a_partial_write_is_healed_first_once_the_peer_is_back(pair: Pair) -> None:
         pair.until(pair.world.established)
         expect(change(pair, AT + 1024, 512).acked, Rule.CONVERGENCE, "the write fails")
     expect(not disk_of(pair.primary).flaws, Rule.READ_DAMAGE, "the write hides the damage")
-
-
-@case
-def a_whole_write_replaces_the_block_and_lists_nothing(pair: Pair) -> None:
-    serve_damage(pair)
-    expect(change(pair, AT, BLOCK_BYTES).acked, Rule.CONVERGENCE, "the write fails")
-    expect(change(pair, AT + 1024, 512).acked, Rule.CONVERGENCE, "the next write fails")
-    pair.scenario.run(2 * checked_reads.RETRY_S)
-    expect_unlisted(pair.primary)
-    expect(not pair.primary.core.record.guarded, Rule.UNHEALED, "writes stay out of the lane")
 
 
 @case
@@ -165,14 +134,14 @@ def a_partial_write_after_a_switch_hides_nothing(pair: Pair) -> None:
 
 
 def read_during_the_wait_for_the_peer(pair: Pair) -> None:
-    """Return while the check of a read's mismatch waits for a peer that has just crashed."""
+    """Return while a read that has met a mismatch waits for a peer that has just crashed."""
     pair.secondary.start()
     pair.until(pair.world.established)
     change(pair, AT + BLOCK_BYTES, BLOCK_BYTES)
     pair.secondary.crash()
     pair.checker.plant(pair.primary, AT, 1)
     (op,) = seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 0.5)
-    assert pair.primary.core.verification.state.reads.open_checks and not op.acked
+    assert not op.acked
 
 
 @case
@@ -182,6 +151,64 @@ def a_crash_during_the_check_hides_nothing(pair: Pair) -> None:
     pair.primary.start()
     pair.scenario.run(1.0)
     expect(pair.primary.core.damaged, Rule.READ_DAMAGE, "the damage passes for data")
+
+
+def is_refused(pair: Pair, offset: int = AT, length: int = BLOCK_BYTES) -> bool:
+    before = pair.checker.reached["read lost"]
+    read(pair.scenario, offset, length)
+    return pair.checker.reached["read lost"] > before
+
+
+@case
+def later_reads_are_served_too(pair: Pair) -> None:
+    serve_damage(pair)
+    change(pair, AT + 1024, 512)
+    pair.scenario.run(3 * checked_reads.RETRY_S)
+    expect(not is_refused(pair), Rule.ACCUSED, "the read fails")
+    expect(not is_refused(pair, AT + 512, 512), Rule.ACCUSED, "the read of a part fails")
+
+
+@case
+def a_verify_makes_the_reads_fail(pair: Pair) -> None:
+    serve_damage(pair)
+    verify_alone(pair)
+    expect(is_refused(pair), Rule.READ_DAMAGE, "the read gets confirmed damage")
+
+
+@case
+def strict_makes_the_reads_fail(pair: Pair) -> None:
+    serve_damage(pair)
+    check_reads(pair.primary, ReadCheck.STRICT)
+    expect(is_refused(pair, AT + 512, 512), Rule.READ_DAMAGE, "the read gets the damage")
+
+
+@case
+def damage_that_a_verify_has_listed_is_not_served_beside_it(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    verify_alone(pair)
+    for offset in (AT - BLOCK_BYTES, AT + BLOCK_BYTES):
+        serve_damage(pair, offset)
+    pair.scenario.run(2 * checked_reads.RETRY_S)
+    expect(is_refused(pair), Rule.READ_DAMAGE, "the read gets confirmed damage")
+
+
+@case
+def a_proven_loss_makes_the_reads_fail(pair: Pair) -> None:
+    serve_damage(pair)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    pair.checker.plant(pair.secondary, AT, 2)
+    expect(is_refused(pair), Rule.READ_DAMAGE, "the read gets a lost block")
+
+
+@case
+def no_part_is_served_beside_a_slow_peer(pair: Pair) -> None:
+    serve_damage(pair)
+    with mock.patch.object(checked_reads, "RETRY_S", float("inf")):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+        with mock.patch.object(work_of(pair.secondary), "_delay_s", return_value=1000.0):
+            expect(is_refused(pair, AT + 512, 512), Rule.READ_DAMAGE, "the read gets the damage")
 
 
 def play(name: str) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.healing.suspect_cases import CASES, play
+from tests.sim.healing.served_cases import CASES, play
 
 
 @pytest.mark.parametrize("name", CASES)
