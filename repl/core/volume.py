@@ -451,6 +451,8 @@ class Volume:
 
         If the result is False, the caller must call `disk_failed` and `forget` instead.
         """
+        # Otherwise each new attempt would go to that sector again, until the replica fails.
+        self.verification.checked_reads.stop_serving([(offset, length)])
         return self.state.is_primary and self.verification.failed_reads.on_error(
             op, offset, length, lambda: self.client_read(op)
         )

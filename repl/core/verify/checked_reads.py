@@ -189,10 +189,11 @@ class CheckedReads:
         """Return the listed blocks for which a read fails; see `ServedDamage.still_lost`."""
         return self._served.still_lost(lost, read, has_supplier=bool(self._urgent.supplier_ids))
 
-    def on_verified(self, damaged: list[Span]) -> None:
-        """Stop serving the damage that a verify has confirmed on this replica."""
-        if damaged and self._served:
-            self._served.discard(blocks_of(damaged))
+    def stop_serving(self, spans: list[Span]) -> None:
+        """Let the reads of these listed blocks fail, as a verify or a read error confirms them."""
+        if spans and self._served:
+            aligned = [(at - at % BLOCK_BYTES, size + at % BLOCK_BYTES) for at, size in spans]
+            self._served.discard(blocks_of(aligned))
             self.on_listed()
 
     def heal_listed(self, blocks: Iterable[int]) -> None:

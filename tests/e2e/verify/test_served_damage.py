@@ -90,6 +90,15 @@ def test_it_outlives_a_check_that_cannot_read_it(small_pair):
         assert_a_partial_write_spares_the_good_copy(small_pair)
 
 
+def test_it_does_not_fail_the_replica_when_it_becomes_unreadable(small_pair):
+    alpha = small_pair.alpha
+    with failing_disk_of(alpha) as disk:
+        meet_damage_alone(small_pair, "heal")
+        disk.fail("read", range(UNSAMPLED, UNSAMPLED + BLOCK))
+        assert_unreadable(alpha, UNSAMPLED)
+        assert read(alpha, 0) == block_at(0)
+
+
 def test_it_outlives_a_restart_between_many_listed_ranges(small_pair):
     alpha, beta = small_pair.nodes
     start_covered(small_pair)

@@ -57,7 +57,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _of_served(
         "heal-serves-what-a-verify-has-confirmed",
         "a_verify_makes_the_reads_fail",
-        Edit("CheckedReads.on_verified", "if damaged and self._served:", "if False:"),
+        Edit("CheckedReads.stop_serving", "if spans and self._served:", "if False:"),
         Rule.READ_DAMAGE,
     ),
     _of_served(
