@@ -73,7 +73,7 @@ class CheckedReads:
         state: VerifyState,
         writes: ClientWrites,
         urgent: Urgent,
-        on_seen: Callable[[Seen], None],
+        on_seen: Callable[[list[Seen]], None],
     ) -> None:
         self._volume = volume
         self._state = state
@@ -365,10 +365,9 @@ class CheckedReads:
 
     def _record(self, conclusion: Conclusion) -> None:
         self._state.reads.healed_blocks += conclusion.healed_blocks
-        for seen in conclusion.proven:
-            if seen.damaged[seen.node_ids[0]]:
-                self._heals_listed_s = self._volume.now + RETRY_S
-            self._on_seen(seen)
+        if any(seen.damaged[seen.node_ids[0]] for seen in conclusion.proven):
+            self._heals_listed_s = self._volume.now + RETRY_S
+        self._on_seen(conclusion.proven)
         if self._lists_unhealed:
             self._list(conclusion)
 
@@ -396,8 +395,8 @@ class CheckedReads:
         if not self._is_strict:
             self._served.add(new)
         mask = mask_of(seen.start, [(at, 1) for at in new])
-        for span in spans_of(seen.start, seen.end - seen.start, mask):
-            self._on_seen(seen.within(span))
+        spans = spans_of(seen.start, seen.end - seen.start, mask)
+        self._on_seen([seen.within(span) for span in spans])
 
     def _remember(self, unhealed: Mismatches, agreed: Mismatches, *, is_told: bool = False) -> None:
         volume = self._volume

@@ -114,7 +114,7 @@ class Verification(Feature):
         self.zeroes = Zeroes(volume, self.replica, writes)
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
-        self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note)
+        self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note_all)
         writes.heals.healer = PartialWrites(
             volume, self.state, lambda: self.results, self.urgent, partial(self._publish, 0.0)
         )
@@ -590,8 +590,17 @@ class Verification(Feature):
 
     def _note(self, seen: Seen) -> None:
         """List what a check outside a run has found."""
-        self._tell_sweeps(seen)
-        self._change(self.results.note(seen, self._volume.wall_clock_s, self._replica_count))
+        self._note_all([seen])
+
+    def _note_all(self, findings: list[Seen]) -> None:
+        """Like `_note`, with one change of the results for all these findings."""
+        for seen in findings:
+            self._tell_sweeps(seen)
+        results = self.results
+        for seen in findings:
+            results = results.note(seen, self._volume.wall_clock_s, self._replica_count)
+        # A change of a long list takes milliseconds, in which no client is served.
+        self._change(results)
 
     def _tell_sweeps(self, seen: Seen) -> None:
         for sweep in (self._sweep, self._background, self._forgotten):

@@ -211,6 +211,17 @@ def no_part_is_served_beside_a_slow_peer(pair: Pair) -> None:
             expect(is_refused(pair, AT + 512, 512), Rule.READ_DAMAGE, "the read gets the damage")
 
 
+@case
+def a_check_changes_the_list_once_for_all_its_blocks(pair: Pair) -> None:
+    """Each change of a long list holds up all clients for milliseconds."""
+    blocks = range(0, 8 * BLOCK_BYTES, 2 * BLOCK_BYTES)
+    for offset in blocks:
+        pair.checker.plant(pair.primary, offset, 1)
+    read(pair.scenario, 0, blocks.stop)
+    told = [line for line in pair.world.log if "DAMAGE_FOUND" in line]
+    expect(len(told) == 1, Rule.CONVERGENCE, f"{len(told)} events tell of them")
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     # A background pass would list the damage before any read has met it.
