@@ -2,7 +2,8 @@
 
 A mismatch that no peer can heal is listed, because only the list keeps a write, a crash or a resync
 from spreading it. But this node has found it alone, and the digest may be at fault. So **that
-listing alone makes no read fail.** A verify, a proven loss or a restart ends the exception.
+listing alone makes no read fail.** A verify, a proven loss, a restart or the loss of the primary
+role ends the exception.
 """
 
 from __future__ import annotations
@@ -45,8 +46,11 @@ class ServedDamage:
         self._blocks.difference_update(blocks)
 
     def tick(self) -> None:
-        """Forget the blocks that have been healed or overwritten."""
-        if self._blocks and self._volume.now - self._pruned_s >= PRUNE_S:
+        """Forget the blocks that have been healed or overwritten, and all with the primary role."""
+        if not self._volume.is_primary:
+            # Another node may lead a verify now, and its results do not show what it has confirmed.
+            self._blocks.clear()
+        elif self._blocks and self._volume.now - self._pruned_s >= PRUNE_S:
             self._pruned_s = self._volume.now
             self._blocks = set(filter(self._is_listed_with_digest, self._blocks))
 

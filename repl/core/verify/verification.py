@@ -637,9 +637,13 @@ class Verification(Feature):
         revised = self.results.record(seen, repaired_bytes, now_s, self._replica_count)
         advanced = revised.advance(seen.end, repaired_bytes)
         self._change(advanced.stop_on_new_damage(self.results, now_s))
+        self._stop_serving(seen)
+
+    def _stop_serving(self, seen: Seen) -> None:
         self.checked_reads.stop_serving(seen.damaged.get(self._volume.record.node_id, []))
 
     def on_damage_seen(self, seen: Seen) -> None:
+        self._stop_serving(seen)  # the run may be stopped before its cursor passes
         if self._sweep is None or self._sweep.is_over:
             self._note(seen)
             return

@@ -15,6 +15,7 @@ from tests.e2e.verify.test_damage import (
     assert_unreadable,
     block_at,
     block_of,
+    named,
     read,
     start_covered,
     write,
@@ -70,6 +71,19 @@ def test_it_is_not_served_once_a_verify_has_confirmed_it(small_pair):
     meet_damage_alone(small_pair, "heal")
     verify(small_pair.alpha, "--alone", exit_status=10)
     assert_unreadable(small_pair.alpha, UNSAMPLED)
+
+
+def test_it_is_not_served_once_a_verify_on_another_primary_has_confirmed_it(small_pair):
+    alpha, beta = small_pair.nodes
+    meet_damage_alone(small_pair, "heal")
+    alpha.ctl_ok("demote", "r0", "--drop-clients")
+    beta.start()
+    small_pair.wait_in_sync()
+    beta.promote()
+    assert named(beta) == {UNSAMPLED: "alpha"}
+    beta.stop()
+    alpha.promote()
+    assert_unreadable(alpha, UNSAMPLED)
 
 
 def test_it_outlives_its_stored_digest(small_pair):

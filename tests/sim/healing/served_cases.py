@@ -10,7 +10,9 @@ import sys
 from collections.abc import Callable
 from unittest import mock
 
+from repl.core import actions
 from repl.core.model.read_check import Answer, ReadCheck
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import checked_reads
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
@@ -173,6 +175,28 @@ def a_verify_makes_the_reads_fail(pair: Pair) -> None:
     serve_damage(pair)
     verify_alone(pair)
     expect(is_refused(pair), Rule.READ_DAMAGE, "the read gets confirmed damage")
+
+
+@case
+def the_last_check_of_a_stopped_verify_makes_the_reads_fail(pair: Pair) -> None:
+    serve_damage(pair)
+    core = pair.primary.core
+    pair.primary.command(actions.StartVerify(VerifyOrder(is_alone=True)), lambda _verdict: None)
+    pair.until(lambda: core.parts.writes.locks.ranges.overlaps(AT, AT + BLOCK_BYTES))
+    pair.primary.turn(lambda: core.verification.on_sweep_failed("its time is up"))
+    pair.scenario.run(1.0)
+    expect(is_refused(pair), Rule.READ_DAMAGE, "the read gets confirmed damage")
+
+
+@case
+def a_demotion_makes_the_reads_fail(pair: Pair) -> None:
+    serve_damage(pair)
+    pair.primary.demote(lambda _verdict: None)
+    pair.until(lambda: pair.world.primary() is None)
+    pair.scenario.run(1.0)
+    pair.world.promote(pair.primary)
+    pair.until(lambda: pair.primary.serving)
+    expect(is_refused(pair), Rule.READ_DAMAGE, "a verify may have confirmed the damage")
 
 
 @case

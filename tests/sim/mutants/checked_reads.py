@@ -61,6 +61,18 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
     ),
     _of_served(
+        "heal-serves-what-a-stopped-verify-has-confirmed",
+        "the_last_check_of_a_stopped_verify_makes_the_reads_fail",
+        Edit("Verification.on_damage_seen", "self._stop_serving(seen)", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_served(
+        "heal-serves-listed-damage-after-a-demotion",
+        "a_demotion_makes_the_reads_fail",
+        Edit("ServedDamage.tick", "self._blocks.clear()", "pass"),
+        Rule.READ_DAMAGE,
+    ),
+    _of_served(
         "heal-serves-a-part-of-a-block-beside-a-replica-in-sync",
         "no_part_is_served_beside_a_slow_peer",
         Edit("ServedDamage.still_lost", "has_supplier and not is_compared", "False"),
