@@ -196,6 +196,10 @@ class CheckedReads:
             self._served.discard(blocks_of(aligned))
             self.on_listed()
 
+    def on_record_stored(self) -> None:
+        """Notice a change of the role. No promotion ends without a new record."""
+        self._served.check_role()
+
     def heal_listed(self, blocks: Iterable[int]) -> None:
         """Heal listed damage that another replica has supplied to a read."""
         if self.is_on and self._volume.now >= self._heals_listed_s:

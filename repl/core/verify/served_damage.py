@@ -45,12 +45,15 @@ class ServedDamage:
         """End the exception for these blocks."""
         self._blocks.difference_update(blocks)
 
-    def tick(self) -> None:
-        """Forget the blocks that have been healed or overwritten, and all with the primary role."""
+    def check_role(self) -> None:
+        """End the exception for all blocks if this node is not the primary."""
+        # Another node may lead a verify now, and its results do not show what it has confirmed.
         if not self._volume.is_primary:
-            # Another node may lead a verify now, and its results do not show what it has confirmed.
             self._blocks.clear()
-        elif self._blocks and self._volume.now - self._pruned_s >= PRUNE_S:
+
+    def tick(self) -> None:
+        """Forget the blocks that have been healed or overwritten."""
+        if self._blocks and self._volume.now - self._pruned_s >= PRUNE_S:
             self._pruned_s = self._volume.now
             self._blocks = set(filter(self._is_listed_with_digest, self._blocks))
 

@@ -24,6 +24,7 @@ from repl.core.model.differences import Differences, Span, blocks_of, overlappin
 from repl.core.model.outbox import Op
 from repl.core.model.progress import Progress
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
@@ -319,6 +320,9 @@ class Verification(Feature):
     def on_opening(self, opening: Opening) -> None:
         self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
         self.digests.on_damage_found(opening.damaged)
+
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        self.checked_reads.on_record_stored()
 
     def hello_fields(self) -> dict[str, Any]:
         return {"verifies": self.state.verifies, "digests": self.state.knows_digests}

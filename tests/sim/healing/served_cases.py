@@ -191,9 +191,9 @@ def the_last_check_of_a_stopped_verify_makes_the_reads_fail(pair: Pair) -> None:
 @case
 def a_demotion_makes_the_reads_fail(pair: Pair) -> None:
     serve_damage(pair)
-    pair.primary.demote(lambda _verdict: None)
-    pair.until(lambda: pair.world.primary() is None)
-    pair.scenario.run(1.0)
+    answers = []
+    pair.primary.demote(answers.append)
+    pair.until(lambda: answers)
     pair.world.promote(pair.primary)
     pair.until(lambda: pair.primary.serving)
     expect(is_refused(pair), Rule.READ_DAMAGE, "a verify may have confirmed the damage")

@@ -69,7 +69,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _of_served(
         "heal-serves-listed-damage-after-a-demotion",
         "a_demotion_makes_the_reads_fail",
-        Edit("ServedDamage.tick", "self._blocks.clear()", "pass"),
+        Edit("ServedDamage.check_role", "self._blocks.clear()", "pass"),
         Rule.READ_DAMAGE,
     ),
     _of_served(
