@@ -48,15 +48,22 @@ class SaveGuard:
         gained = (volume.now - self._counted_s) * CHECKS_PER_S
         self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now
         is_backing_up = any(each.kind == BACKUP for each in index.snapshots)
+        checks_all = is_backing_up or self._has_mismatch
         covers = [cover for span in zeroings for cover in coverage.covers_of_unsaved(*span)]
         for offset, length in writes:
-            if is_backing_up or self._affords(1 + length // CHECK_BYTES):
+            if checks_all or self._affords(1 + length // CHECK_BYTES):
                 covers += coverage.covers_of_unsaved(offset, length)
             elif self._verify.damaged:
                 for start, end, _ in overlapping(self._verify.damaged, offset, offset + length):
                     start, end = max(start, offset), min(end, offset + length)
                     covers += coverage.covers_of_unsaved(start, end - start)
         return tuple(covers)
+
+    @property
+    def _has_mismatch(self) -> bool:
+        """Whether a client's read has found damage that may not be listed."""
+        reads = self._verify.reads
+        return bool(reads.open_checks or reads.unhealed_blocks)
 
     def _affords(self, checks: int) -> bool:
         if checks > self._checks:

@@ -269,7 +269,10 @@ class CheckedReads:
         is_of_a_read = self._is_strict or offset in self._served
         awaits_heal = is_of_a_read and offset in self._unhealed and self._volume.peers
         is_listed = not awaits_heal and bool(overlapping(self._state.damaged, offset, offset + 1))
-        return is_listed or self._volume.coverage.uncovered.any_in(offset, 1)
+        # A write uncovers its block before the snapshots save it, and that save must be checked.
+        is_locked = self._writes.locks.ranges.overlaps(offset, offset + 1)
+        is_uncovered = self._volume.coverage.uncovered.any_in(offset, 1)
+        return is_listed or (is_uncovered and not is_locked)
 
     def _pieces_around(self, blocks: Iterable[int]) -> list[Span]:
         """Return spans that hold these blocks, and of which one check takes each."""
