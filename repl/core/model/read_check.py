@@ -43,3 +43,5 @@ class ReadCounts:
     agreed_blocks: int = 0
     #: The checks of mismatches that have not ended.
     open_checks: int = 0
+    #: Whether an unhealed block has ever stayed off the list of damage. It may be forgotten by now.
+    has_left_unlisted: bool = False

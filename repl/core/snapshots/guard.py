@@ -63,7 +63,7 @@ class SaveGuard:
     def _has_mismatch(self) -> bool:
         """Whether a client's read has found damage that may not be listed."""
         reads = self._verify.reads
-        return bool(reads.open_checks or reads.unhealed_blocks)
+        return bool(reads.open_checks or reads.has_left_unlisted)
 
     def _affords(self, checks: int) -> bool:
         if checks > self._checks:

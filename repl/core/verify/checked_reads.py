@@ -269,10 +269,7 @@ class CheckedReads:
         is_of_a_read = self._is_strict or offset in self._served
         awaits_heal = is_of_a_read and offset in self._unhealed and self._volume.peers
         is_listed = not awaits_heal and bool(overlapping(self._state.damaged, offset, offset + 1))
-        # A write uncovers its block before the snapshots save it, and that save must be checked.
-        is_locked = self._writes.locks.ranges.overlaps(offset, offset + 1)
-        is_uncovered = self._volume.coverage.uncovered.any_in(offset, 1)
-        return is_listed or (is_uncovered and not is_locked)
+        return is_listed or self._volume.coverage.uncovered.any_in(offset, 1)
 
     def _pieces_around(self, blocks: Iterable[int]) -> list[Span]:
         """Return spans that hold these blocks, and of which one check takes each."""
@@ -408,6 +405,8 @@ class CheckedReads:
     def _remember(self, unhealed: Mismatches, agreed: Mismatches, *, is_told: bool = False) -> None:
         volume = self._volume
         is_new = not is_told and not unhealed.keys() <= self._unhealed.keys()
+        if not all(overlapping(self._state.damaged, at, at + 1) for at in unhealed):
+            self._state.reads.has_left_unlisted = True
         _add(self._unhealed, unhealed)
         _add(self._agreed, agreed)
         self._count()

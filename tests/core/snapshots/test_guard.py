@@ -69,7 +69,7 @@ def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(vo
     assert checked(guard, [span]) == [span]
 
 
-@pytest.mark.parametrize("reads", [ReadCounts(open_checks=1), ReadCounts(unhealed_blocks=1)])
+@pytest.mark.parametrize("reads", [ReadCounts(open_checks=1), ReadCounts(has_left_unlisted=True)])
 def test_beside_the_mismatch_of_a_read_every_save_is_checked(volume, reads):
     verify = verify_state()
     guard = SaveGuard(volume, verify)
