@@ -31,7 +31,6 @@ from repl.cluster.catalogue.model.wastebasket import DiscardCause, Kept, Worth, 
 from repl.cluster.catalogue.recovery.kept_copies import History, KeptFacts
 from repl.config import disk_marks, kinds
 from repl.config.constants import NAME_PATTERN
-from repl.core.model import guards
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
 from repl.core.model.retirement import Ancestry, as_new_volume, is_dispensable, whole_generations
@@ -309,9 +308,7 @@ def read_item(state_dir: str, kept: Kept) -> Item:
 
 def _has_damage(state_dir: str, record: VolumeRecord) -> bool:
     results, _why_unusable = ResultsFile(state_dir, record.node_id).load()
-    # Reads have found such damage, or the stored list is outdated.
-    has_unlisted = not guards.covers(results.damaged, guards.ranges_of(record.guarded))
-    return bool(record.condemned) or has_unlisted or results.casts_doubt_on(record.node_id)
+    return bool(record.condemned) or results.casts_doubt_on(record.node_id)
 
 
 def _with_sharing(item: Item) -> Item:
