@@ -412,6 +412,10 @@ class Volume:
         """Report a `WriteKind.SURVEY`: the ascending parts (offset, length) that may hold data."""
         self._writes.on_surveyed(op, parts)
 
+    def disk_has_room(self, op: Op) -> None:
+        """Report that a `WriteKind.PROBE` has found space."""
+        self._writes.guarded.on_room(op)
+
     # Results of this node's own disk.
 
     def sync_done(self, number: int) -> None:

@@ -362,6 +362,9 @@ class Node:
             if kind is WriteKind.SURVEY:
                 self.begin_turn().disk_surveyed(op, self._data_in(offset, offset + length))
                 continue
+            if kind is WriteKind.PROBE:
+                self.begin_turn().disk_has_room(op)
+                continue
             zeroes = bytes(length)
             data = self._payloads[op][1] if kind is WriteKind.WRITE else zeroes
             self.disk[offset : offset + length] = data

@@ -94,6 +94,8 @@ class WriteKind(enum.IntEnum):
     TRIM = 2
     #: Only in a `DiskJob`: change nothing, and tell `disk_surveyed` where the range has data.
     SURVEY = 3
+    #: Only in a `DiskJob`: change nothing, and call `disk_has_room` once the range can be written.
+    PROBE = 4
 
 
 # Each write makes these jobs, and a frozen class is slow to create.

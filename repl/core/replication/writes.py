@@ -19,6 +19,7 @@ Whatever can delay a request, or adds steps to it, has a module of its own:
 - `range_locks.py`: a write waits for overlapping writes, and for a resync or check of its range.
 - `trims.py`: a trim or a zeroing is surveyed and cut into pieces between steps 1 and 2.
 - `intent_slots.py`: a write waits for intent slots.
+- `guarded.py`: a write to listed damage waits for a save, for space and for a commit after step 2.
 - `replies.py`: a reply waits for a sync, or for its generation's `answered` mark.
 
 The lane carries ordinary writes past this module, which enters them in bulk (`on_carried`). It
@@ -40,6 +41,7 @@ from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.states import Phase
 from repl.core.model.write import Stage, Write
 from repl.core.replication.freezes import Freezes, HeldRequest
+from repl.core.replication.guarded import GuardedWrites
 from repl.core.replication.heals import Heals, Verdict
 from repl.core.replication.intent_slots import IntentSlots
 from repl.core.replication.range_locks import RangeLocks
@@ -74,6 +76,9 @@ class ClientWrites:
             volume, self.locks, self.freezes, self.heals, self._admit, self._judge, self._withdraw
         )
         self.slots = IntentSlots(volume.intents)
+        self.guarded = GuardedWrites(
+            volume, self._request_save, self._launch_once_marked, self._on_abandoned_done
+        )
         self.replies = Replies(volume)
         #: The writes that are admitted and not complete, except for those in the lane.
         self.in_flight: dict[Op, Write] = {}
@@ -139,7 +144,7 @@ class ClientWrites:
             write.syncs_early = True
         volume = self._volume
         length = write.intent_bytes
-        if length and volume.coverage.guards.ranges and self._waits_for_guard(write):
+        if length and volume.coverage.guards.ranges and self.guarded.takes(write):
             return
         if write.kind is _TRIM:
             volume.coverage.on_hole_zeroed(write.offset, write.length)
@@ -353,45 +358,6 @@ class ClientWrites:
     def on_slots_freed(self) -> None:
         """Admit writes that wait for intent slots. Call once cleared intents are durable."""
         self.slots.admit_waiting(self._admit_now)
-
-    def _waits_for_guard(self, write: Write) -> bool:
-        """Return whether a write must wait before it uncovers a guarded block.
-
-        The snapshots save the block first, and then its damage is condemned.
-        """
-        volume = self._volume
-        span = (write.intent_offset, write.intent_bytes)
-        if not volume.coverage.guards.has_digest_in(*span):
-            return False
-        save_number = self._request_save(write) if volume.gate.saves else 0
-        damaged = volume.coverage.uncondemned_damage(write.offset, write.length)
-        if not (save_number or damaged):
-            return False
-        if not volume.intents.make_hot(*span, write.number):
-            volume.commits.request()
-        epoch = self._epoch
-
-        def on_saved() -> None:
-            if epoch != self._epoch:
-                return
-            if volume.coverage.condemn_before_change(write.offset, write.length):
-                volume.commits.request(uncover)
-            else:
-                uncover()
-
-        def uncover() -> None:
-            if epoch != self._epoch:
-                return
-            if write.kind is _TRIM:
-                volume.coverage.on_hole_zeroed(write.offset, write.length)
-            volume.intents.record_change(*span)
-            self._launch_once_marked(write)
-
-        if save_number:
-            volume.gate.after(save_number, on_saved)
-        else:
-            on_saved()
-        return True
 
     def _release_once_durable(self, write: Write) -> None:
         """End a write's local part once it is durable, and the release of its blocks is stored."""
@@ -609,7 +575,7 @@ class ClientWrites:
         volume.abandoned_writes.update(
             op for op, write in self._applying.items() if write.stage is Stage.ISSUED
         )
-        volume.abandoned_writes.update(self.trims.in_survey)
+        volume.abandoned_writes.update(self.trims.in_survey, self.guarded.abandon())
         volume.outbox.forget += [op for op in self.in_flight if op not in volume.abandoned_writes]
         volume.outbox.forget += self.slots.abandon()
         volume.outbox.forget += self.locks.abandon()

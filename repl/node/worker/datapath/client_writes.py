@@ -34,6 +34,7 @@ class WriterCore(Protocol):
     def failed(self) -> str: ...
     def disk_done(self, op: Op) -> None: ...
     def disk_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None: ...
+    def disk_has_room(self, op: Op) -> None: ...
     def no_space(self, reason: str) -> None: ...
     def space_back(self) -> None: ...
 
@@ -138,6 +139,9 @@ class ClientWriter:
         elif job.kind is WriteKind.SURVEY:
             work = partial(self._survey, job.offset, job.offset + job.length)
             self._disk.call(job.offset, job.length, work, self._on_surveyed, job, changes=False)
+        elif job.kind is WriteKind.PROBE:
+            probe = partial(self._backing.probe_space, job.offset, job.length)
+            self._disk.call(job.offset, job.length, probe, self._on_probed, job, changes=False)
         else:
             self._zero(job, job.offset)
 
@@ -163,6 +167,14 @@ class ClientWriter:
         else:
             self._failed(f"search for holes: {io.error}")
             self._volume.disk_surveyed(job.op, [(job.offset, job.length)])
+
+    def _on_probed(self, io: Io) -> None:
+        job = cast(DiskJob, io.context)
+        if io.error is not None:
+            self._on_error([job], io.error)
+            return
+        self._volume.disk_has_room(job.op)
+        self._retry_behind(job)
 
     def _zero(self, job: DiskJob, position: int) -> None:
         """Start the step of a zeroing that begins at `position`."""
@@ -194,7 +206,12 @@ class ClientWriter:
             return
         for job in run:
             self._volume.disk_done(job.op)
-        if self._retried is not None and self._is_retried(run[0]):
+        if self._retried is not None:
+            self._retry_behind(run[0])
+
+    def _retry_behind(self, job: DiskJob) -> None:
+        """If this job was being tried again, go on with the next one that waits for free space."""
+        if self._is_retried(job):
             self._retried = None
             self.retry()
 
