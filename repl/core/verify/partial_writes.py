@@ -26,7 +26,7 @@ _IN_SYNC: Final = (Phase.JOINING, Phase.ESTABLISHED)
 
 
 class PartialWrites:
-    """The `Healer` of `replication/heals.py`: it finds and heals the damage that a write meets."""
+    """Finds and heals the damage that a write would uncover without replacing it."""
 
     def __init__(
         self,
@@ -88,12 +88,19 @@ class PartialWrites:
             (end, min(end + -end % unit_bytes, volume.size_bytes)),
         ]
 
+    def damage_elsewhere(self, span: Span) -> list[Span]:
+        """Return the parts of a span that are damaged on another replica in sync."""
+        return self._their_damage_in([(span[0], sum(span))])
+
     def _damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
         """Return the damage within these bounds, here and on each replica in sync."""
+        return _within(self._state.damaged, bounds) + self._their_damage_in(bounds)
+
+    def _their_damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
         results = self._results()
         in_sync = [peer for peer in self._volume.named() if peer.phase in _IN_SYNC]
         theirs = [results.damage_of(peer.node_id).ranges for peer in in_sync]
-        return [part for each in (self._state.damaged, *theirs) for part in _within(each, bounds)]
+        return [part for each in theirs for part in _within(each, bounds)]
 
 
 def _within(ranges: Differences, bounds: list[tuple[int, int]]) -> list[Span]:

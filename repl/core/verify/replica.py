@@ -223,7 +223,7 @@ class LocalReplica:
         """
         volume = self._volume
         if volume.third is None:
-            return volume.extra
+            return None if source is volume.extra else volume.extra
         remaining = next(each for each in volume.others() if each is not source)
         if step is VerifyStep.REPAIR:
             return None if remaining.is_established else remaining

@@ -48,6 +48,7 @@ from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.forgotten import Forgotten
 from repl.core.verify.links import Link, Links
 from repl.core.verify.losses import share_digests
+from repl.core.verify.overwrites import Overwrites
 from repl.core.verify.pair import Pair
 from repl.core.verify.partial_writes import PartialWrites
 from repl.core.verify.pieces import Pieces
@@ -116,9 +117,11 @@ class Verification(Feature):
         self.rescue = Rescue(volume, self.state, self.zeroes, self._activate, self._note)
         self.failed_reads = FailedReads(volume, self.state, self.urgent)
         self.checked_reads = CheckedReads(volume, self.state, writes, self.urgent, self._note_all)
-        writes.heals.healer = PartialWrites(
+        partial_writes = PartialWrites(
             volume, self.state, lambda: self.results, self.urgent, partial(self._publish, 0.0)
         )
+        self.overwrites = Overwrites(volume, partial_writes, self.urgent, self.rescue)
+        writes.heals.healer = self.overwrites
         self._background = Background(volume, self.count_client_requests, self._note)
         self._forgotten = Forgotten(
             self._alone, self.count_client_requests, self._on_forgotten_checked
@@ -448,6 +451,7 @@ class Verification(Feature):
                 checks.tick()
         self.urgent.tick()
         self.checked_reads.tick()
+        self.overwrites.tick()
         if self._has_new_peer:
             self._examine_zeroes()
         self.digests.tick()

@@ -97,8 +97,8 @@ def a_crash_under_an_intent_spares_the_good_copy(pair: Pair) -> None:
 @case
 def a_crash_in_a_whole_write_spares_the_good_copy(pair: Pair) -> None:
     serve_damage(pair)
-    pair.primary.held.add("transfers")
     begin_write(pair, AT)
+    pair.primary.held.add("transfers")
     pair.scenario.run(1.0)
     pair.primary.crash()
     pair.primary.release()

@@ -81,7 +81,7 @@ def test_a_verify_keeps_a_lost_block_without_a_digest_unreadable(block_shift: in
 def test_a_lost_block_stays_unreadable_after_a_rollback_has_written_its_neighbour() -> None:
     with paired(block_shift=14) as pair:
         leave_out_a_block(pair)
-        healer = pair.primary.core.parts.writes.heals.healer
+        healer = pair.primary.core.verification.overwrites._partial_writes
         healer.__class__ = type("RollingBack", (type(healer),), {"_is_rolling_back": True})
         pair.checker.on_file_fault(pair.primary)
         (op,) = seeds.ask(pair.scenario, [(OpKind.WRITE, AT + BLOCK_BYTES, BLOCK_BYTES)], 30.0)

@@ -1,0 +1,143 @@
+"""Writes that replace listed damage while a replica lacks a snapshot.
+
+A snapshot shares its unchanged blocks with the backing, and loses a damaged one when a client
+overwrites it. Normally it is then replaced with another node's copy. But a new replica gets the
+blocks long before it gets the snapshots.
+
+**The overwrite rule.** While a connected replica lacks a good copy of a snapshot, listed damage is
+healed before a write replaces it. The write goes on if no replica supplies the block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from repl.core.model.differences import Span
+from repl.core.model.states import Phase
+from repl.core.replication.heals import Verdict
+from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
+from repl.core.verify.partial_writes import PartialWrites
+from repl.core.verify.rescue import Rescue
+from repl.core.verify.urgent import Urgent
+
+
+@dataclass(slots=True)
+class _Question:
+    """A rescue for which a write waits, or has waited in vain."""
+
+    span: Span
+    resync: ResyncObserver | None
+    #: The write waits until then. Each healed block gives it more time.
+    until_s: float
+    damaged_bytes: int
+    #: Lets the write go on. None once it has been called.
+    then: Callable[[], None] | None
+
+
+class Overwrites:
+    """The `Healer` of `replication/heals.py`. It adds this rule to that of `PartialWrites`."""
+
+    def __init__(
+        self, volume: VolumeState, partial_writes: PartialWrites, urgent: Urgent, rescue: Rescue
+    ) -> None:
+        self._volume = volume
+        self._partial_writes = partial_writes
+        self._urgent = urgent
+        self._rescue = rescue
+        #: Returns whether this node, or a connected replica, has no good copy of some snapshot.
+        self.lacks_a_snapshot: Callable[[], bool] = lambda: False
+        self._question: _Question | None = None
+
+    def judge(self, span: Span) -> Verdict:
+        """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
+        if self._damage_for_peers(span) or self._damage_for_newcomer(span):
+            return Verdict.HEAL_FIRST
+        return self._partial_writes.judge(span)
+
+    def rests_of(self, span: Span) -> list[tuple[int, int]]:
+        """See `PartialWrites.rests_of`."""
+        return self._partial_writes.rests_of(span)
+
+    def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
+        """Heal the blocks for that write. `then` gets `PROCEED` or `REJECT`, perhaps at once."""
+        heal_rests = partial(self._partial_writes.heal, span, then)
+        self._ask_peers(span, partial(self._ask_newcomer, span, heal_rests))
+
+    def tick(self) -> None:
+        """End the wait for a newcomer that is late, has left, or has become the peer."""
+        question = self._question
+        if question is None:
+            return
+        volume = self._volume
+        damaged_bytes = self._own_damage_bytes(question.span)
+        if damaged_bytes < question.damaged_bytes:
+            question.damaged_bytes = damaged_bytes
+            question.until_s = volume.now + volume.timeouts.peer_timeout_s
+        if volume.extra is None or volume.extra.source is not question.resync:
+            self._question = None
+        elif volume.now < question.until_s:
+            return
+        then, question.then = question.then, None
+        if then is not None:
+            self._ask_peers(question.span, then)
+
+    def _ask_peers(self, span: Span, then: Callable[[], None]) -> None:
+        self._urgent.heal(self._damage_for_peers(span), lambda _lost: then())
+
+    def _ask_newcomer(self, span: Span, then: Callable[[], None]) -> None:
+        newcomer = self._newcomer
+        damaged = self._damage_for_newcomer(span)
+        if newcomer is None or not damaged:
+            then()
+            return
+        until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
+        question = _Question(span, newcomer.source, until_s, self._own_damage_bytes(span), then)
+        self._question = question
+        self._rescue.ask(newcomer, damaged, lambda _lost, _spared: self._on_answered(question))
+
+    def _on_answered(self, question: _Question) -> None:
+        if self._question is question:
+            self._question = None
+        then, question.then = question.then, None
+        if then is not None:
+            then()
+
+    def _damage_for_peers(self, span: Span) -> list[Span]:
+        """Return the blocks of a write to heal from the other replicas, except a newcomer."""
+        volume = self._volume
+        damaged = self._own_damage(span) + self._partial_writes.damage_elsewhere(span)
+        if not (damaged and volume.coverage.is_on):
+            return []
+        if not any(map(_can_supply, volume.others())):
+            return []
+        # A newcomer is asked only for what the peer cannot supply.
+        is_wanted = self.lacks_a_snapshot() or bool(self._damage_for_newcomer(span))
+        return damaged if is_wanted else []
+
+    def _damage_for_newcomer(self, span: Span) -> list[Span]:
+        """Return the blocks of a write to ask a newcomer for. One that is late is not asked."""
+        if self._newcomer is None or self._question is not None or not self._volume.gate.saves:
+            return []
+        return self._own_damage(span)
+
+    def _own_damage(self, span: Span) -> list[Span]:
+        """Return the listed blocks of a write that no earlier write has replaced."""
+        coverage = self._volume.coverage
+        return sorted(coverage.uncondemned_damage(*span) + coverage.condemned.within(*span))
+
+    def _own_damage_bytes(self, span: Span) -> int:
+        return sum(length for _offset, length in self._own_damage(span))
+
+    @property
+    def _newcomer(self) -> Peer | None:
+        """The newcomer of a move, while it is being copied to."""
+        extra = self._volume.extra
+        if extra is None or extra is self._volume.third or extra.source is None:
+            return None
+        return extra
+
+
+def _can_supply(peer: Peer) -> bool:
+    return peer.source is not None or peer.phase in (Phase.JOINING, Phase.ESTABLISHED)

@@ -1,0 +1,57 @@
+"""The deliberate bugs in the rules for a write that replaces listed damage."""
+
+from __future__ import annotations
+
+from tests.sim.mutants.mutant import Edit, Mutant
+from tests.sim.violation import Rule
+
+
+def _bug(name: str, case: str, edit: Edit, rule: Rule) -> Mutant:
+    cases = "tests.sim.healing.overwrite_cases"
+    return Mutant(name, *edit, frozenset([rule]), case=case, cases=cases)
+
+
+MUTANTS: tuple[Mutant, ...] = (
+    _bug(
+        "overwrite-damage-without-asking-the-newcomer",
+        "a_newcomer_supplies_the_block",
+        Edit("Overwrites._damage_for_newcomer", "return self._own_damage(span)", "return []"),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "disconnect-a-newcomer-after-its-rescue",
+        "a_newcomer_stays_connected_for_the_next_block",
+        Edit("LocalReplica._unreached_by", "None if source is volume.extra else ", ""),
+        Rule.CONVERGENCE,
+    ),
+    _bug(
+        "overwrite-damage-although-the-newcomer-has-joined",
+        "a_newcomer_joins_while_it_is_asked",
+        Edit("Overwrites.tick", "self._ask_peers(question.span, then)", "then()"),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "let-each-overwrite-wait-for-a-hung-newcomer",
+        "a_hung_newcomer_holds_up_only_the_first_write",
+        Edit("Overwrites._damage_for_newcomer", " or self._question is not None", ""),
+        Rule.LIVENESS,
+    ),
+    _bug(
+        "overwrite-damage-beside-a-peer-without-the-snapshot",
+        "a_peer_without_the_snapshot_supplies_the_block",
+        Edit("Overwrites._damage_for_peers", "self.lacks_a_snapshot() or ", ""),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "overwrite-the-damage-of-the-only-node-with-the-snapshot",
+        "a_primary_without_the_snapshot_supplies_the_block",
+        Edit("Overwrites._damage_for_peers", " + self._partial_writes.damage_elsewhere(span)", ""),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "remove-the-digest-of-damage-on-a-full-disk",
+        "a_write_is_abandoned_on_a_full_disk",
+        Edit("GuardedWrites._probe", "if not self._needs_room(write):", "if True:"),
+        Rule.ACCUSED,
+    ),
+)
