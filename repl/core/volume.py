@@ -520,6 +520,7 @@ class Volume:
         acknowledge the frame that did not fit, and applies no later frame.
         """
         state = self.state
+        self._writes.guarded.on_no_space()
         if state.full or state.failed:
             return
         state.mark_full(reason)

@@ -38,12 +38,15 @@ class Write:
 
     `changes` is None unless the write is a trim of a range with holes. It then lists the parts
     (offset, length) that hold data. Intents must cover `intent_bytes` from `intent_offset`.
+
+    `has_tried_heal` means that it has waited for a heal, and so goes on even if damage is left.
     """
 
     __slots__ = (
         "after_seq",
         "changes",
         "fua",
+        "has_tried_heal",
         "holds",
         "intent_bytes",
         "intent_offset",
@@ -71,6 +74,7 @@ class Write:
         self.holds = 0
         self.after_seq = 0
         self.needs_local_sync = False
+        self.has_tried_heal = False
         self.changes: list[tuple[int, int]] | None = None
         self.intent_offset = offset
         self.intent_bytes = length

@@ -3,13 +3,15 @@
 That digest may be the only proof of which replica has the good copy. So the write takes these steps
 before any replica gets it:
 
-1. The snapshots save the block.
-2. If the block is damaged on this replica, the write waits until the disk has room for it.
+1. If the block is damaged on this replica, the write waits until the disk has room for it.
+2. The snapshots save the block. That may use up the room, so step 1 is repeated.
 3. This replica condemns its damage.
 4. The write uncovers its blocks, and is launched.
 
-Step 2 exists because a write can wait for space for hours, and then be abandoned. It must have
-changed neither a digest nor the peer's copy by then.
+Step 1 exists because a write can wait for space for hours, and then be abandoned. It must have
+changed no digest, no snapshot and no other replica by then. A heal may also have become possible
+meanwhile, so the write is then judged again. A trim needs no room itself, and waits only for the
+room that such a heal needs.
 """
 
 from __future__ import annotations
@@ -17,10 +19,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from repl.core.model.differences import overlapping
+from repl.core.model.differences import Span, overlapping
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.write import Write
+from repl.core.replication.heals import Heals, Verdict
 from repl.core.state.volume_state import VolumeState
+
+_Step = Callable[[Write], None]
 
 
 class GuardedWrites:
@@ -28,21 +33,26 @@ class GuardedWrites:
 
     `request_save` announces a write to the gate, and returns its save number or 0. `launch` gets
     the write at the end. `release` gets an abandoned request that the disk has finished.
+    `restarts` takes a write back if it needs a heal first, and returns whether it has.
     """
 
     def __init__(
         self,
         volume: VolumeState,
+        heals: Heals,
         request_save: Callable[[Write], int],
         launch: Callable[[Write], None],
         release: Callable[[Op], None],
+        restarts: Callable[[Write], bool],
     ) -> None:
         self._volume = volume
+        self._heals = heals
         self._request_save = request_save
         self._launch = launch
         self._release = release
-        #: The writes in step 2. The disk has their requests.
-        self._probed: dict[Op, Write] = {}
+        self._restarts = restarts
+        #: The writes that wait for room, each with its next step. The disk has their requests.
+        self._probed: dict[Op, tuple[Write, _Step]] = {}
         #: Incremented by `abandon`, so that late callbacks do nothing.
         self._epoch = 0
 
@@ -52,25 +62,29 @@ class GuardedWrites:
         span = (write.intent_offset, write.intent_bytes)
         if not volume.coverage.guards.has_digest_in(*span):
             return False
-        save_number = self._request_save(write) if volume.gate.saves else 0
-        damaged = volume.coverage.uncondemned_damage(write.offset, write.length)
-        if not (save_number or damaged or self._needs_room(write)):
+        if room := self._room_for_write(write) or self._room_for_heal(write):
+            self._make_hot(write)
+            self._probe(write, room, self._on_first_room)
+            return True
+        save_number = self._announce(write)
+        if not (save_number or volume.coverage.uncondemned_damage(write.offset, write.length)):
             return False
-        if not volume.intents.make_hot(*span, write.number):
-            volume.commits.request()
-        if save_number:
-            volume.gate.after(save_number, self._later(self._probe, write))
-        else:
-            self._probe(write)
+        self._make_hot(write)
+        self._await_save(write, save_number)
         return True
+
+    def on_no_space(self) -> None:
+        """Record that the disk is full. That may have made the heal of a waiting write fail."""
+        for write, _step in self._probed.values():
+            write.has_tried_heal = False
 
     def on_room(self, op: Op) -> None:
         """Continue a write for which the disk has found space."""
-        write = self._probed.pop(op, None)
-        if write is None:
+        if op not in self._probed:
             self._release(op)
-        else:
-            self._condemn(write)
+            return
+        write, step = self._probed.pop(op)
+        step(write)
 
     def abandon(self) -> list[Op]:
         """Drop all writes. Return the requests that the disk still has."""
@@ -79,20 +93,51 @@ class GuardedWrites:
         self._probed.clear()
         return at_disk
 
-    def _needs_room(self, write: Write) -> bool:
+    def _room_for_write(self, write: Write) -> Span | None:
+        """Return the range of a write, if it needs space and changes damage of this replica."""
         if write.kind is WriteKind.TRIM:
-            return False
+            return None
         coverage = self._volume.coverage
-        is_listed = overlapping(coverage.damaged, write.offset, write.offset + write.length)
-        return bool(is_listed or coverage.condemned.within(write.offset, write.length))
+        span = write.offset, write.length
+        is_listed = overlapping(coverage.damaged, write.offset, sum(span))
+        return span if is_listed or coverage.condemned.within(*span) else None
 
-    def _probe(self, write: Write) -> None:
-        if not self._needs_room(write):
+    def _room_for_heal(self, write: Write) -> Span | None:
+        """Return the first damage that should be healed before a write, unless it is lost."""
+        if self._heals.judge(write) is not Verdict.HEAL_FIRST:
+            return None
+        coverage = self._volume.coverage
+        for offset, length in coverage.uncondemned_damage(write.offset, write.length):
+            if not overlapping(coverage.lost, offset, offset + length):
+                return offset, length
+        return None
+
+    def _make_hot(self, write: Write) -> None:
+        if not self._volume.intents.make_hot(write.intent_offset, write.intent_bytes, write.number):
+            self._volume.commits.request()
+
+    def _probe(self, write: Write, room: Span, then: _Step) -> None:
+        self._probed[write.op] = write, then
+        self._volume.outbox.disk.append(DiskJob(write.op, WriteKind.PROBE, *room))
+
+    def _on_first_room(self, write: Write) -> None:
+        if not self._restarts(write):
+            self._await_save(write, self._announce(write))
+
+    def _announce(self, write: Write) -> int:
+        return self._request_save(write) if self._volume.gate.saves else 0
+
+    def _await_save(self, write: Write, save_number: int) -> None:
+        if save_number:
+            self._volume.gate.after(save_number, self._later(self._on_saved, write))
+        else:
             self._condemn(write)
-            return
-        self._probed[write.op] = write
-        probe = DiskJob(write.op, WriteKind.PROBE, write.offset, write.length)
-        self._volume.outbox.disk.append(probe)
+
+    def _on_saved(self, write: Write) -> None:
+        if room := self._room_for_write(write):
+            self._probe(write, room, self._condemn)
+        else:
+            self._condemn(write)
 
     def _condemn(self, write: Write) -> None:
         if self._volume.coverage.condemn_before_change(write.offset, write.length):
@@ -107,10 +152,10 @@ class GuardedWrites:
         volume.intents.record_change(write.intent_offset, write.intent_bytes)
         self._launch(write)
 
-    def _later(self, step: Callable[[Write], None], write: Write) -> Callable[[], None]:
+    def _later(self, step: _Step, write: Write) -> Callable[[], None]:
         """Return a callback that takes this step, unless the write has been abandoned."""
         return partial(self._resume, self._epoch, step, write)
 
-    def _resume(self, epoch: int, step: Callable[[Write], None], write: Write) -> None:
+    def _resume(self, epoch: int, step: _Step, write: Write) -> None:
         if epoch == self._epoch:
             step(write)

@@ -19,7 +19,7 @@ Whatever can delay a request, or adds steps to it, has a module of its own:
 - `range_locks.py`: a write waits for overlapping writes, and for a resync or check of its range.
 - `trims.py`: a trim or a zeroing is surveyed and cut into pieces between steps 1 and 2.
 - `intent_slots.py`: a write waits for intent slots.
-- `guarded.py`: a write to listed damage waits for a save, for space and for a commit after step 2.
+- `guarded.py`: a write to listed damage waits for space, for a save and for a commit after step 2.
 - `replies.py`: a reply waits for a sync, or for its generation's `answered` mark.
 
 The lane carries ordinary writes past this module, which enters them in bulk (`on_carried`). It
@@ -77,7 +77,12 @@ class ClientWrites:
         )
         self.slots = IntentSlots(volume.intents)
         self.guarded = GuardedWrites(
-            volume, self._request_save, self._launch_once_marked, self._on_abandoned_done
+            volume,
+            self.heals,
+            self._request_save,
+            self._launch_once_marked,
+            self._on_abandoned_done,
+            self._restarts_for_heal,
         )
         self.replies = Replies(volume)
         #: The writes that are admitted and not complete, except for those in the lane.
@@ -288,6 +293,7 @@ class ClientWrites:
     def _on_verdict(self, write: Write, verdict: Verdict) -> None:
         """Act on the verdict of the damage check, or of the heal that it has called for."""
         if verdict is Verdict.HEAL_FIRST:
+            write.has_tried_heal = True
             self.heals.start(write, self._as_held(write), partial(self._on_verdict, write))
         elif verdict is Verdict.REJECT:
             self._volume.outbox.add_rejected(write.op)
@@ -335,8 +341,22 @@ class ClientWrites:
             trims.admit_next_pieces()
         self.freezes.release_held()
 
+    def _restarts_for_heal(self, write: Write) -> bool:
+        """Resubmit an admitted write that has changed nothing, if it needs a heal by now."""
+        # The held requests of closed clients have been dropped, and none may follow them.
+        if write.has_tried_heal or self.replies.are_suppressed:
+            return False
+        if self.heals.judge(write) is not Verdict.HEAL_FIRST:
+            return False
+        del self.in_flight[write.op]
+        request = self.trims.pieces.with_rest(write)
+        self.trims.pieces.end(write)
+        self._withdraw(request)
+        self.trims.admit_next_pieces()
+        return True
+
     def _withdraw(self, write: Write) -> None:
-        """Unlock and resubmit a write that is in no queue, and has not been admitted."""
+        """Unlock and resubmit a write that is in no queue, and not in flight."""
         self.locks.ranges.remove(write.offset)
         self._hold_ahead([write])
         self.freezes.release_held()

@@ -105,6 +105,7 @@ def _on_block(position: int, end: int) -> int:
 
 def _within(write: Write, start: int, end: int, fua: bool) -> Write:
     part = Write(write.op, write.kind, start, end - start, fua)
+    part.has_tried_heal = write.has_tried_heal
     clipped = ((max(at, start), min(at + length, end)) for at, length in _parts_of(write))
     part.limit_changes([(first, last - first) for first, last in clipped if first < last])
     return part

@@ -1,14 +1,17 @@
-"""A write to listed damage that is dropped on a full disk leaves the peer's copy usable."""
+"""A write to listed damage that waits on a full disk harms no good copy and no snapshot."""
 
 import subprocess
+from dataclasses import replace
 
 import pytest
 
 from tests.e2e.disks.test_full_disk import is_full, pair  # noqa: F401 (a fixture)
 from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_checked_reads import lose_beta
-from tests.e2e.verify.test_damage import BLOCK, block_at, read, start_covered, wait_cold
+from tests.e2e.verify.test_damage import BLOCK, block_at, read, start_covered, wait_cold, write
 from tests.e2e.verify.test_verify import UNSAMPLED, verify
+from tests.support import libnbd
+from tests.support.daemon import MIB
 from tests.support.small_disk import fill_up, make_room
 
 # ruff: noqa: F811
@@ -88,3 +91,74 @@ def test_the_write_goes_on_when_there_is_room(pair):
         make_room(alpha)
         assert client.pread(BLOCK, UNSAMPLED) == NEW
     alpha.wait_volume(lambda volume: not is_full(volume), "has room")
+
+
+def share_a_hole_with_a_snapshot(pair):
+    """Leave alpha alone with listed damage, and with the only copy of a snapshot."""
+    start_covered(pair)
+    wait_cold(*pair.nodes)
+    lose_beta(pair)
+    pair.alpha.ctl_ok("snapshot", "create", "r0", "old")
+    list_a_hole(pair.alpha, "--alone")
+
+
+def read_snapshot(node):
+    with connected(node, "r0@old") as client:
+        return client.pread(BLOCK, UNSAMPLED)
+
+
+@pytest.mark.parametrize("end", [demote, crash])
+def test_a_snapshot_keeps_the_block_that_was_never_overwritten(pair, end):
+    share_a_hole_with_a_snapshot(pair)
+    abandon_a_write(pair.alpha, end)
+    pair.beta.start()
+    assert read_with_both(pair) == block_at(UNSAMPLED)
+    assert read_snapshot(pair.alpha) == block_at(UNSAMPLED)
+
+
+@pytest.mark.parametrize("is_zeroing", [False, True])
+def test_a_peer_that_returns_during_the_wait_supplies_the_block(pair, is_zeroing):
+    alpha = pair.alpha
+    share_a_hole_with_a_snapshot(pair)
+    new = bytes(3 * MIB) if is_zeroing else NEW
+    fill_up(alpha, 0)
+    with connected(alpha) as client:
+        if is_zeroing:
+            client.aio_zero(len(new), UNSAMPLED, flags=libnbd.load().CMD_FLAG_NO_HOLE)
+        else:
+            client.aio_pwrite(new, UNSAMPLED)
+        client.poll(100)
+        alpha.wait_volume(is_full, "is full")
+        pair.beta.start()
+        alpha.wait_volume(lambda v: v["peers"][0]["connection_state"] == "connected", "has beta")
+        make_room(alpha)
+        while client.aio_in_flight():
+            client.poll(-1)
+        assert client.pread(len(new), UNSAMPLED) == new
+    pair.wait_in_sync()
+    assert read_snapshot(alpha) == block_at(UNSAMPLED)
+    pair.assert_copies_equal()
+
+
+@pytest.mark.parametrize("is_trim", [False, True])
+def test_a_heal_that_has_found_no_space_is_repeated_for_the_snapshot(pair, is_trim):
+    alpha, beta = pair.nodes
+    beta.volumes = (replace(beta.volumes[0], options=('snapshot_size = "1M"',)),)
+    beta.write_config()
+    share_a_hole_with_a_snapshot(pair)
+    write(alpha, 0, b"n" * 4 * MIB)  # beta then has no room for the snapshot
+    fill_up(alpha, 0)
+    beta.start()
+    pair.wait_in_sync()
+    with connected(alpha) as client:
+        if is_trim:
+            client.aio_trim(BLOCK, UNSAMPLED)
+        else:
+            client.aio_pwrite(bytes(BLOCK), UNSAMPLED)
+        client.poll(100)
+        alpha.wait_volume(is_full, "is full")
+        make_room(alpha)
+        while client.aio_in_flight():
+            client.poll(-1)
+        assert client.pread(BLOCK, UNSAMPLED) == bytes(BLOCK)
+    assert read_snapshot(alpha) == block_at(UNSAMPLED)

@@ -51,7 +51,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "remove-the-digest-of-damage-on-a-full-disk",
         "a_write_is_abandoned_on_a_full_disk",
-        Edit("GuardedWrites._probe", "if not self._needs_room(write):", "if True:"),
+        Edit("GuardedWrites._room_for_write", "if write.kind is WriteKind.TRIM:", "if True:"),
         Rule.ACCUSED,
     ),
 )
