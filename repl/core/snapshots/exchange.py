@@ -207,17 +207,6 @@ class Exchange:
         dialogue = self._with_extra
         return dialogue.listing if dialogue.is_current(self._volume.extra) else None
 
-    def lacks_a_copy(self) -> bool:
-        """Return whether this node, or a connected replica, has no good copy of some snapshot."""
-        wanted = {each.id for each in self.known()}
-        index = self._keeper.index
-        listings = [SnapshotListing(index.snapshots, index.doubted, damaged=tuple(self.damaged))]
-        for peer in self._volume.others():
-            dialogue = self._dialogue_with(peer)
-            if peer.connected:
-                listings.append(dialogue.listing if dialogue.is_current(peer) else _NO_LISTING)
-        return any(wanted - listing.good_ids for listing in listings)
-
     def lacking_on_newcomer(self) -> list[str]:
         """Return the names of the snapshots that a newcomer needs before the peer may leave."""
         listing, doubted = self.of_extra or SnapshotListing(), self._keeper.index.doubted

@@ -38,11 +38,6 @@ class SnapshotListing:
     #: The ids of the doubted ones that the node gives to no other, because its replica has failed.
     suspect: tuple[int, ...] = ()
 
-    @property
-    def good_ids(self) -> set[int]:
-        """The ids of the snapshots against which the node knows nothing."""
-        return {each.id for each in self.snapshots}.difference(self.doubted, self.damaged)
-
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
         rows = [[*asdict(each).values()] for each in self.snapshots]

@@ -83,7 +83,7 @@ class Snapshots(Feature):
         )
         verification.awaits_snapshots = self.check.is_awaited
         verification.damaged_snapshots = self.damaged
-        verification.overwrites.lacks_a_snapshot = self.exchange.lacks_a_copy
+        verification.overwrites.has_snapshots = lambda: bool(self.exchange.known())
         writes.trims.peer_saves = lambda: bool(
             self.exchange.theirs.snapshots or self.exchange.of_third.snapshots
         )

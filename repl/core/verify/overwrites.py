@@ -1,11 +1,11 @@
-"""Writes that replace listed damage while a replica lacks a snapshot.
+"""Writes that replace listed damage that a snapshot may share.
 
 A snapshot shares its unchanged blocks with the backing, and loses a damaged one when a client
-overwrites it. Normally it is then replaced with another node's copy. But a new replica gets the
-blocks long before it gets the snapshots.
+overwrites it. Another node's copy may not be able to replace that snapshot: it may lose another
+block in the same way, and a new replica gets the blocks long before it gets the snapshots.
 
-**The overwrite rule.** While a connected replica lacks a good copy of a snapshot, listed damage is
-healed before a write replaces it. The write goes on if no replica supplies the block.
+**The overwrite rule.** While the volume has a snapshot, listed damage is healed before a write
+replaces it. The write goes on if no connected replica supplies the block.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class Overwrites:
         self._partial_writes = partial_writes
         self._urgent = urgent
         self._rescue = rescue
-        #: Returns whether this node, or a connected replica, has no good copy of some snapshot.
-        self.lacks_a_snapshot: Callable[[], bool] = lambda: False
+        #: Returns whether this node, or a connected replica, holds a snapshot.
+        self.has_snapshots: Callable[[], bool] = lambda: False
         self._question: _Question | None = None
 
     def judge(self, span: Span) -> Verdict:
@@ -110,15 +110,12 @@ class Overwrites:
         damaged = self._own_damage(span) + self._partial_writes.damage_elsewhere(span)
         if not (damaged and volume.coverage.is_on):
             return []
-        if not any(map(_can_supply, volume.others())):
-            return []
-        # A newcomer is asked only for what the peer cannot supply.
-        is_wanted = self.lacks_a_snapshot() or bool(self._damage_for_newcomer(span))
+        is_wanted = any(map(_can_supply, volume.others())) and self.has_snapshots()
         return damaged if is_wanted else []
 
     def _damage_for_newcomer(self, span: Span) -> list[Span]:
         """Return the blocks of a write to ask a newcomer for. One that is late is not asked."""
-        if self._newcomer is None or self._question is not None or not self._volume.gate.saves:
+        if self._newcomer is None or self._question is not None or not self.has_snapshots():
             return []
         return self._own_damage(span)
 

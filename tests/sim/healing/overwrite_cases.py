@@ -158,6 +158,18 @@ def a_primary_without_the_snapshot_supplies_the_block(pair: Pair) -> None:
 
 
 @case
+def one_write_replaces_damage_of_both_replicas(pair: Pair) -> None:
+    pair.write(OTHER)
+    take_snapshot(pair)
+    pair.checker.plant(pair.primary, OTHER, 1)
+    pair.checker.plant(pair.secondary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    overwrite(pair, OTHER, AT + BLOCK_BYTES - OTHER)
+    expect_whole_snapshot(pair.primary)
+    expect_whole_snapshot(pair.secondary)
+
+
+@case
 def a_write_is_abandoned_on_a_full_disk(pair: Pair) -> None:
     primary = pair.primary
     pair.lose_secondary()

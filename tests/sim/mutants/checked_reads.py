@@ -35,6 +35,12 @@ def _only_remembered_too(bug: Mutant) -> Mutant:
     return replace(bug, also=(_ONLY_REMEMBERED, *bug.also))
 
 
+def _judged_once_too(bug: Mutant) -> Mutant:
+    """Also remove the second defence: a write to listed damage is judged again once it has room."""
+    edit = Edit("GuardedWrites._on_first_room", "not self._restarts(write)", "True")
+    return replace(bug, also=(edit, *bug.also))
+
+
 MUTANTS: tuple[Mutant, ...] = (
     _of_served(
         "heal-does-not-list-what-it-serves",
@@ -126,11 +132,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("CheckedReads.judge", "is ReadCheck.STRICT", "is ReadCheck.OFF"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "a-blocked-write-keeps-its-verdict",
-        "a_partial_write_behind_a_check_has_its_block_healed_first",
-        Edit("RangeLocks.release", "self._on_released()", "pass"),
-        Rule.READ_DAMAGE,
+    _judged_once_too(
+        _bug(
+            "a-blocked-write-keeps-its-verdict",
+            "a_partial_write_behind_a_check_has_its_block_healed_first",
+            Edit("RangeLocks.release", "self._on_released()", "pass"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _unlisted_too(
         _bug(
@@ -152,11 +160,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Sweep.on_noted", "chunk.seen.update(seen)", "pass"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "an-overtaken-write-keeps-its-verdict",
-        "a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected",
-        Edit("ClientWrites._judge_waiting_anew", "locks.overtaken, ", ""),
-        Rule.READ_DAMAGE,
+    _judged_once_too(
+        _bug(
+            "an-overtaken-write-keeps-its-verdict",
+            "a_partial_write_that_the_check_of_a_loss_has_overtaken_is_rejected",
+            Edit("ClientWrites._judge_waiting_anew", "locks.overtaken, ", ""),
+            Rule.READ_DAMAGE,
+        )
     ),
     _only_remembered_too(
         _bug(
@@ -178,11 +188,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Source.chunk_damaged", "list_damage(spans)", "pass"),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "a-write-keeps-its-verdict-when-a-resync-skips-its-block",
-        "a_partial_write_to_a_lost_block_that_a_resync_has_skipped_is_rejected",
-        Edit("Source.chunk_damaged", "self._writes.on_damage_listed()", "pass"),
-        Rule.READ_DAMAGE,
+    _judged_once_too(
+        _bug(
+            "a-write-keeps-its-verdict-when-a-resync-skips-its-block",
+            "a_partial_write_to_a_lost_block_that_a_resync_has_skipped_is_rejected",
+            Edit("Source.chunk_damaged", "self._writes.on_damage_listed()", "pass"),
+            Rule.READ_DAMAGE,
+        )
     ),
     _bug(
         "a-repair-lists-damage-only-at-its-cursor",
@@ -190,11 +202,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Edit("Sweep._on_checked", "and any(", "and not self._aim.source_id and any("),
         Rule.READ_DAMAGE,
     ),
-    _bug(
-        "damage-in-a-listed-range-is-no-news",
-        "a_partial_write_meets_new_damage_in_a_range_that_is_listed_already",
-        Edit("Heals.take_news", "coverage.listed, ", ""),
-        Rule.READ_DAMAGE,
+    _judged_once_too(
+        _bug(
+            "damage-in-a-listed-range-is-no-news",
+            "a_partial_write_meets_new_damage_in_a_range_that_is_listed_already",
+            Edit("Heals.take_news", "coverage.listed, ", ""),
+            Rule.READ_DAMAGE,
+        )
     ),
     _of_three(
         "replica-that-is-added-again-forgets-its-damage",

@@ -39,13 +39,19 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "overwrite-damage-beside-a-peer-without-the-snapshot",
         "a_peer_without_the_snapshot_supplies_the_block",
-        Edit("Overwrites._damage_for_peers", "self.lacks_a_snapshot() or ", ""),
+        Edit("Overwrites._damage_for_peers", "self.has_snapshots()", "False"),
         Rule.SPREAD,
     ),
     _bug(
         "overwrite-the-damage-of-the-only-node-with-the-snapshot",
         "a_primary_without_the_snapshot_supplies_the_block",
         Edit("Overwrites._damage_for_peers", " + self._partial_writes.damage_elsewhere(span)", ""),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "let-one-write-damage-both-copies-of-a-snapshot",
+        "one_write_replaces_damage_of_both_replicas",
+        Edit("Overwrites.judge", "self._damage_for_peers(span) or ", ""),
         Rule.SPREAD,
     ),
     _bug(
