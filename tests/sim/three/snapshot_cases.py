@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from unittest import mock
 
 from tests.sim.node import Node
 from tests.sim.snapshots import seeds
@@ -163,10 +164,10 @@ def play(name: str) -> None:
 def a_cut_tells_its_own_id_although_a_replica_brings_a_namesake(three: Three) -> None:
     primary = three.a
     leave(three, three.b)
-    # This sorts c's `monday` after the primary's next snapshot.
-    take(three, "saturday")
-    take(three, "sunday")
-    take(three, "monday")
+    # A clock that is ahead sorts c's `monday` after the primary's next snapshot.
+    later_s = primary.core.state.wall_clock_s + 3600
+    with mock.patch.object(primary.core.snapshots.exchange, "next_order", return_value=later_s):
+        take(three, "monday")
     three.stop(three.c)
     lose_snapshots(three, primary)
     three.run(2.0)
