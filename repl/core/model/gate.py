@@ -33,6 +33,7 @@ class Gate:
         self.batches = 0
         self._writes: list[Span] = []
         self._zeroings: list[Span] = []
+        self._supplied: list[tuple[int, bytes]] = []
         #: The changes that were marked while the gate was closed, and do not wait.
         self._unsaved: list[Span] = []
         #: The saves that have been taken, each with the volume's size at that time.
@@ -63,6 +64,12 @@ class Gate:
         If that hole is damage, this node has the only good data, and its snapshots must keep it.
         """
         return self._enqueue(self._zeroings, offset, length) if self.saves else 0
+
+    def supply(self, offset: int, data: bytes) -> None:
+        """Have the next save take the right content of damaged blocks, before any later change."""
+        if self.saves:
+            self._supplied.append((offset, data))
+            self.is_wanted = True
 
     def _enqueue(self, spans: list[Span], offset: int, length: int) -> int:
         spans.append((offset, length))
@@ -107,8 +114,9 @@ class Gate:
         if self.is_closed or not self.is_wanted:
             return None
         zeroings = self.whole_blocks(self._zeroings) if self._zeroings else []
-        save = Save(self.whole_blocks(self._writes), zeroings)
+        save = Save(self.whole_blocks(self._writes), zeroings, supplied=tuple(self._supplied))
         self._writes, self._zeroings, self.is_wanted = [], [], False
+        self._supplied = []
         self._running.append((save, self._blocks.size_bytes))
         return save
 

@@ -29,6 +29,8 @@ class Load:
     length: int
     #: The backing may have lost data, which the snapshots share.
     is_doubted: bool
+    #: Ranges that no write has changed. An unfinished save may have had `Save.supplied` for them.
+    unchanged: tuple[Span, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,9 @@ class Save:
     covers: tuple[Cover, ...] = ()
     #: It has no blocks of its own. The lane adds some while it runs.
     is_open: bool = False
+    #: (offset, data) of good blocks that the backing could not take. They are saved first, but only
+    #: if no snapshot has to make room.
+    supplied: tuple[tuple[int, bytes], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,7 @@ before any replica gets it:
 
 Step 1 exists because a write can wait for space for hours, and then be abandoned. It must have
 changed no digest, no snapshot and no other replica by then. A heal may also have become possible
-meanwhile, so the write is then judged again. A trim needs no room itself, and waits only for the
-room that such a heal needs.
+meanwhile, so the write is then judged again. A trim needs no room.
 """
 
 from __future__ import annotations
@@ -19,10 +18,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from repl.core.model.differences import Span, overlapping
+from repl.core.model.differences import overlapping
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.write import Write
-from repl.core.replication.heals import Heals, Verdict
 from repl.core.state.volume_state import VolumeState
 
 _Step = Callable[[Write], None]
@@ -39,14 +37,12 @@ class GuardedWrites:
     def __init__(
         self,
         volume: VolumeState,
-        heals: Heals,
         request_save: Callable[[Write], int],
         launch: Callable[[Write], None],
         release: Callable[[Op], None],
         restarts: Callable[[Write], bool],
     ) -> None:
         self._volume = volume
-        self._heals = heals
         self._request_save = request_save
         self._launch = launch
         self._release = release
@@ -62,9 +58,9 @@ class GuardedWrites:
         span = (write.intent_offset, write.intent_bytes)
         if not volume.coverage.guards.has_digest_in(*span):
             return False
-        if room := self._room_for_write(write) or self._room_for_heal(write):
+        if self._needs_room(write):
             self._make_hot(write)
-            self._probe(write, room, self._on_first_room)
+            self._probe(write, self._on_first_room)
             return True
         save_number = self._announce(write)
         if not (save_number or volume.coverage.uncondemned_damage(write.offset, write.length)):
@@ -93,32 +89,23 @@ class GuardedWrites:
         self._probed.clear()
         return at_disk
 
-    def _room_for_write(self, write: Write) -> Span | None:
-        """Return the range of a write, if it needs space and changes damage of this replica."""
+    def _needs_room(self, write: Write) -> bool:
+        """Return whether a write needs space, and changes damage of this replica."""
         if write.kind is WriteKind.TRIM:
-            return None
+            return False
         coverage = self._volume.coverage
         span = write.offset, write.length
         is_listed = overlapping(coverage.damaged, write.offset, sum(span))
-        return span if is_listed or coverage.condemned.within(*span) else None
-
-    def _room_for_heal(self, write: Write) -> Span | None:
-        """Return the first damage that should be healed before a write, unless it is lost."""
-        if self._heals.judge(write) is not Verdict.HEAL_FIRST:
-            return None
-        coverage = self._volume.coverage
-        for offset, length in coverage.uncondemned_damage(write.offset, write.length):
-            if not overlapping(coverage.lost, offset, offset + length):
-                return offset, length
-        return None
+        return bool(is_listed or coverage.condemned.within(*span))
 
     def _make_hot(self, write: Write) -> None:
         if not self._volume.intents.make_hot(write.intent_offset, write.intent_bytes, write.number):
             self._volume.commits.request()
 
-    def _probe(self, write: Write, room: Span, then: _Step) -> None:
+    def _probe(self, write: Write, then: _Step) -> None:
         self._probed[write.op] = write, then
-        self._volume.outbox.disk.append(DiskJob(write.op, WriteKind.PROBE, *room))
+        probe = DiskJob(write.op, WriteKind.PROBE, write.offset, write.length)
+        self._volume.outbox.disk.append(probe)
 
     def _on_first_room(self, write: Write) -> None:
         if not self._restarts(write):
@@ -134,8 +121,8 @@ class GuardedWrites:
             self._condemn(write)
 
     def _on_saved(self, write: Write) -> None:
-        if room := self._room_for_write(write):
-            self._probe(write, room, self._condemn)
+        if self._needs_room(write):
+            self._probe(write, self._condemn)
         else:
             self._condemn(write)
 

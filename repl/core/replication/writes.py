@@ -78,7 +78,6 @@ class ClientWrites:
         self.slots = IntentSlots(volume.intents)
         self.guarded = GuardedWrites(
             volume,
-            self.heals,
             self._request_save,
             self._launch_once_marked,
             self._on_abandoned_done,

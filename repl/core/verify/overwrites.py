@@ -84,7 +84,7 @@ class Overwrites:
             self._ask_peers(question.span, then)
 
     def _ask_peers(self, span: Span, then: Callable[[], None]) -> None:
-        self._urgent.heal(self._damage_for_peers(span), lambda _lost: then())
+        self._urgent.heal_for_snapshots(self._damage_for_peers(span), then)
 
     def _ask_newcomer(self, span: Span, then: Callable[[], None]) -> None:
         newcomer = self._newcomer

@@ -57,6 +57,8 @@ class Aim:
     is_patient: bool = False
     #: Only a client's read waits for the check.
     is_for_client: bool = False
+    #: A replica's full disk does not end the check, so that the snapshots get every good block.
+    outlasts_full_disk: bool = False
 
     @property
     def gives_up(self) -> bool:
@@ -309,7 +311,7 @@ class Check:
             self._finish()
 
     def _fail_to_write(self, node: str, error: str) -> None:
-        if self._aim.on_concluded is not None:
+        if self._aim.on_concluded is not None or self._aim.outlasts_full_disk:
             self._compare()  # the block is then listed, so that reads get it from the other replica
             return
         self.outcome.error = f"{node} cannot write at byte {self._offset}: {error}"

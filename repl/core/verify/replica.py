@@ -290,6 +290,9 @@ class LocalReplica:
                 end(DECLINED)
 
         def on_written(result: VerifyResult) -> None:
+            # Only the reservation keeps a write and a new snapshot from outdating this data.
+            if result.error and request.step is not VerifyStep.REPAIR and is_valid():
+                self._supply_snapshots(request)
             if unreached is not None:
                 # A newcomer has the right content of a bad sector, unless that was lost.
                 has_it = is_mend and unreached is self._newcomer
@@ -331,6 +334,14 @@ class LocalReplica:
                 volume.coverage.on_repair(offset, length)
         has_marks = volume.gate.is_on or volume.coverage.is_on or len(volume.maps.dirty) > 1
         volume.commits.request(write, with_maps=has_marks)
+
+    def _supply_snapshots(self, write: VerifyRequest) -> None:
+        """Let the snapshots save the good content of listed damage that a full disk cannot take."""
+        position = 0
+        for offset, length in write.spans:
+            if self._is_damaged((offset, length)):
+                self._volume.gate.supply(offset, bytes(write.data[position : position + length]))
+            position += length
 
     def _release_replaced(self, write: VerifyRequest, then: Callable[[], None]) -> None:
         """Record a durable write. Condemned blocks are read back first: a disk may drop a write."""

@@ -7,6 +7,7 @@ can be asked within `peer_timeout_s`. Of three replicas, they use all that can b
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from repl.core.model.damage import Seen
@@ -109,6 +110,10 @@ class Urgent:
     def heal_for_write(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
         """Like `heal`, with the whole result."""
         self._visit(spans, Aim(heals=True), then)
+
+    def heal_for_snapshots(self, spans: list[Span], then: Callable[[], None]) -> None:
+        """Like `heal`. Where a disk is full, that node's snapshots save the good blocks instead."""
+        self._visit(spans, Aim(heals=True, outlasts_full_disk=True), lambda _fetched: then())
 
     def suspect(
         self,
@@ -233,7 +238,7 @@ class Urgent:
         links = [e for e in self._links.all if e.pair.peer.is_named or e.pair.peer.source]
         links.sort(key=lambda link: not link.pair.peer.is_established)
         if aim.gives_up and len(links) == 2 and not links[0].pair.peer.is_established:
-            self._heal_from_targets(links, span, then, until_s)
+            self._heal_from_targets(links, span, aim, then, until_s)
             return
 
         def on_first(first: PieceOutcome) -> None:
@@ -252,14 +257,18 @@ class Urgent:
         self._check_with(link, span, aim, on_first, until_s, waits=waits)
 
     def _heal_from_targets(
-        self, links: list[Link], span: Span, then: Callable[[PieceOutcome], None], until_s: float
+        self,
+        links: list[Link],
+        span: Span,
+        aim: Aim,
+        then: Callable[[PieceOutcome], None],
+        until_s: float,
     ) -> None:
         """Heal a piece while neither other replica is in sync.
 
         A target lists a lost block as its own damage. So the first one is told of a loss only
         after the second has failed to supply the block too.
         """
-        aim = Aim(heals=True)
 
         def on_first(first: PieceOutcome) -> None:
             if _is_supplied(first, aim):
@@ -276,7 +285,7 @@ class Urgent:
             else:
                 then(_together(first, second, aim))
 
-        tentative = Aim(heals=True, is_tentative=True)
+        tentative = replace(aim, is_tentative=True)
         self._check_with(links[0], span, tentative, on_first, until_s, waits=True)
 
     def _check_with(

@@ -87,6 +87,9 @@ class QuickTerms(NamedTuple):
     page_that_lacks: Callable[[int], list[int] | None]
 
 
+ReadBacking = Callable[[int], Buffer | None]
+
+
 class Delta:
     """An open delta. Use `create` or `open` to get one. `salt` tells it from every other."""
 
@@ -124,12 +127,13 @@ class Delta:
         salt: int,
         size_bytes: int,
         length_min: int,
-        read_backing: Callable[[int], Buffer] | None = None,
+        read_backing: ReadBacking | None = None,
     ) -> Delta:
         """Open a delta after a crash or a close. Raises Damaged if it has lost a durable batch.
 
         length_min: a length of the log that is known to have been durable.
-        read_backing: for a delta whose base is the backing, returns one of the backing's blocks.
+        read_backing: for a delta whose base is the backing, returns one of the backing's blocks,
+            or None if that block is known to be unchanged.
         """
         # A killed process may have left writes in the page cache, also ones that have failed.
         sync_or_fail(file)
@@ -482,7 +486,7 @@ class Delta:
 
     # Recovery.
 
-    def _recover(self, length_min: int, read_backing: Callable[[int], Buffer] | None) -> None:
+    def _recover(self, length_min: int, read_backing: ReadBacking | None) -> None:
         """Index the batches behind the checkpoint, and cut off those that a crash has torn."""
         batches: deque[Batch] = deque()
         end, file_end = self.length, self._file.size_bytes() - self._layout.log_offset
@@ -503,7 +507,8 @@ class Delta:
         if read_backing is not None:
             # The backing changes only after the sync of a batch. So such a batch was not torn.
             for block, checksum in self._dropped([*batches, *later], notices):
-                if not _was_saved_as(read_backing(block), checksum):
+                data = read_backing(block)
+                if data is not None and not _was_saved_as(data, checksum):
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
             self._cut_off()

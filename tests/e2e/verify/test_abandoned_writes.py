@@ -1,14 +1,13 @@
 """A write to listed damage that waits on a full disk harms no good copy and no snapshot."""
 
 import subprocess
-from dataclasses import replace
 
 import pytest
 
 from tests.e2e.disks.test_full_disk import is_full, pair  # noqa: F401 (a fixture)
 from tests.e2e.snapshots.steps import connected
 from tests.e2e.verify.test_checked_reads import lose_beta
-from tests.e2e.verify.test_damage import BLOCK, block_at, read, start_covered, wait_cold, write
+from tests.e2e.verify.test_damage import BLOCK, block_at, read, start_covered, wait_cold
 from tests.e2e.verify.test_verify import UNSAMPLED, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB
@@ -89,6 +88,8 @@ def test_the_write_goes_on_when_there_is_room(pair):
         client.poll(100)
         alpha.wait_volume(is_full, "is full")
         make_room(alpha)
+        while client.aio_in_flight():
+            client.poll(-1)
         assert client.pread(BLOCK, UNSAMPLED) == NEW
     alpha.wait_volume(lambda volume: not is_full(volume), "has room")
 
@@ -138,27 +139,3 @@ def test_a_peer_that_returns_during_the_wait_supplies_the_block(pair, is_zeroing
     pair.wait_in_sync()
     assert read_snapshot(alpha) == block_at(UNSAMPLED)
     pair.assert_copies_equal()
-
-
-@pytest.mark.parametrize("is_trim", [False, True])
-def test_a_heal_that_has_found_no_space_is_repeated_for_the_snapshot(pair, is_trim):
-    alpha, beta = pair.nodes
-    beta.volumes = (replace(beta.volumes[0], options=('snapshot_size = "1M"',)),)
-    beta.write_config()
-    share_a_hole_with_a_snapshot(pair)
-    write(alpha, 0, b"n" * 4 * MIB)  # beta then has no room for the snapshot
-    fill_up(alpha, 0)
-    beta.start()
-    pair.wait_in_sync()
-    with connected(alpha) as client:
-        if is_trim:
-            client.aio_trim(BLOCK, UNSAMPLED)
-        else:
-            client.aio_pwrite(bytes(BLOCK), UNSAMPLED)
-        client.poll(100)
-        alpha.wait_volume(is_full, "is full")
-        make_room(alpha)
-        while client.aio_in_flight():
-            client.poll(-1)
-        assert client.pread(BLOCK, UNSAMPLED) == bytes(BLOCK)
-    assert read_snapshot(alpha) == block_at(UNSAMPLED)

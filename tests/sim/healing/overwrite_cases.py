@@ -16,7 +16,7 @@ from repl.core.snapshots.exchange import Exchange
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, Pair, paired
-from tests.sim.healing.checker import disk_of
+from tests.sim.healing.checker import disk_of, work_of
 from tests.sim.healing.newcomer_cases import Copied
 from tests.sim.healing.read_cases import expect, verify_alone
 from tests.sim.ledger import Op, OpKind
@@ -165,6 +165,20 @@ def one_write_replaces_damage_of_both_replicas(pair: Pair) -> None:
     pair.checker.plant(pair.secondary, AT, 1)
     run_order(pair.scenario, [pair.primary], VerifyOrder())
     overwrite(pair, OTHER, AT + BLOCK_BYTES - OTHER)
+    expect_whole_snapshot(pair.primary)
+    expect_whole_snapshot(pair.secondary)
+
+
+@case
+def no_disk_has_room_for_the_heals(pair: Pair) -> None:
+    pair.write(AT + BLOCK_BYTES)
+    take_snapshot(pair)
+    pair.checker.plant(pair.primary, AT + BLOCK_BYTES, 1)
+    pair.checker.plant(pair.secondary, AT, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    for node in (pair.primary, pair.secondary):
+        work_of(node).refuses_repairs = True
+    overwrite(pair, AT, 2 * BLOCK_BYTES)
     expect_whole_snapshot(pair.primary)
     expect_whole_snapshot(pair.secondary)
 

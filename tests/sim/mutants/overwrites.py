@@ -55,9 +55,21 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SPREAD,
     ),
     _bug(
+        "drop-the-good-block-of-a-heal-without-room",
+        "no_disk_has_room_for_the_heals",
+        Edit("LocalReplica._prepare_write", "self._supply_snapshots(request)", "pass"),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "end-the-heals-of-a-write-at-a-full-disk",
+        "no_disk_has_room_for_the_heals",
+        Edit("Check._fail_to_write", " or self._aim.outlasts_full_disk", ""),
+        Rule.SPREAD,
+    ),
+    _bug(
         "remove-the-digest-of-damage-on-a-full-disk",
         "a_write_is_abandoned_on_a_full_disk",
-        Edit("GuardedWrites._room_for_write", "if write.kind is WriteKind.TRIM:", "if True:"),
+        Edit("GuardedWrites._needs_room", "if write.kind is WriteKind.TRIM:", "if True:"),
         Rule.ACCUSED,
     ),
 )

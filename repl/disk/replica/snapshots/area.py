@@ -18,6 +18,7 @@ import errno
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, Protocol
 
 from nbdserver.linux.shortage import SyncFailed, is_shortage
@@ -219,7 +220,7 @@ class Area:
                 length = max(length, job.length)
             try:
                 file = folder.open(records.delta_name(link.number))
-                read_backing = None if link.base else self._read_block
+                read_backing = None if link.base else partial(self._read_block, job.unchanged)
                 salt = self._salt(link.number)
                 deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
             except (Damaged, FileNotFoundError) as error:
@@ -239,8 +240,12 @@ class Area:
     def _salt(self, number: int) -> int:
         return (self.id + number * 0x9E3779B97F4A7C15) % (1 << 64)
 
-    def _read_block(self, block: int) -> Buffer:
-        return read_blocks(self.backing, block * BLOCK_BYTES, BLOCK_BYTES)
+    def _read_block(self, unchanged: Sequence[Span], block: int) -> Buffer | None:
+        """Return a block of the backing, or None if it is known to be unchanged."""
+        offset = block * BLOCK_BYTES
+        if any(start <= offset < start + length for start, length in unchanged):
+            return None
+        return read_blocks(self.backing, offset, BLOCK_BYTES)
 
     # The snapshot index.
 
@@ -378,23 +383,35 @@ class Area:
             if bad:
                 bad &= {block for block, _checksum, _data in blocks}
                 blocks = [spoiled(each) if each[0] in bad else each for each in blocks]
-            size_bytes = bytes_for(blocks)
-            # A cut may have to sync what is left, while clients wait.
-            syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
-            # A save into allocated space takes no room. A look takes seven system calls.
-            fits = live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)
-            allocates = False
-            if not fits:
-                self._look(size_bytes)
-                fits = self._has_room(size_bytes)
-                allocates = self._has_room(size_bytes + ROOMY_BYTES)
-            if fits and _appends(live, blocks, syncs, allocates):
-                self._free_bytes -= size_bytes
-                self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
+            if self._append(live, blocks):
                 if bad:
                     self._note_spoiled(live, sorted(bad))
                 return
             self._make_room()
+
+    def save_if_room(self, pieces: list[Piece]) -> None:
+        """Like `save` for good blocks that no write waits for. It gives up no snapshot."""
+        live = self._live
+        if live is not None and (blocks := live.lacking(pieces)):
+            self._append(live, blocks)
+
+    def _append(self, live: Delta, blocks: list[Saved]) -> bool:
+        """Add blocks to the live delta, or return False if there is no room for them."""
+        size_bytes = bytes_for(blocks)
+        # A cut may have to sync what is left, while clients wait.
+        syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
+        # A save into allocated space takes no room. A look takes seven system calls.
+        fits = live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)
+        allocates = False
+        if not fits:
+            self._look(size_bytes)
+            fits = self._has_room(size_bytes)
+            allocates = self._has_room(size_bytes + ROOMY_BYTES)
+        if not (fits and _appends(live, blocks, syncs, allocates)):
+            return False
+        self._free_bytes -= size_bytes
+        self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
+        return True
 
     def quick_save(self) -> QuickAppend | None:
         """Return a cheaper way to save a few sound blocks, if no save can need room soon.

@@ -235,10 +235,7 @@ class SnapshotJobs:
         if io.error is not None:
             waiting.failed.append((io.offset, io.length))
         else:
-            data = cast(bytes, io.result)
-            if io.length % BLOCK_BYTES:
-                data = bytes(data) + bytes(-io.length % BLOCK_BYTES)
-            waiting.pieces.append((io.offset // BLOCK_BYTES, data))
+            waiting.pieces.append(_piece_of(io.offset, cast(bytes, io.result)))
         waiting.reads -= 1
         if not waiting.reads:
             self._start()
@@ -287,6 +284,8 @@ class SnapshotJobs:
         covers: list[Cover] = []
         for each in batch:
             assert isinstance(each.job.work, jobs.Save)
+            if supplied := each.job.work.supplied:
+                area.save_if_room([_piece_of(offset, data) for offset, data in supplied])
             covers += each.job.work.covers
             pieces += each.pieces
             failed += each.failed
@@ -371,6 +370,13 @@ class SnapshotJobs:
             raise bug
         assert result is not None
         self._run_turn(partial(self._core.job_done, number, result))
+
+
+def _piece_of(offset: int, data: bytes) -> Piece:
+    """Return the blocks from `offset` on. The volume's last block is filled up with zeroes."""
+    if len(data) % BLOCK_BYTES:
+        data = bytes(data) + bytes(-len(data) % BLOCK_BYTES)
+    return offset // BLOCK_BYTES, data
 
 
 def _cut(writes: list[reading.Write], bytes_max: int) -> Iterator[reading.Write]:

@@ -172,6 +172,31 @@ def test_the_notice_of_a_torn_save_costs_nothing_then_or_later():
     node.check()
 
 
+def supply_a_damaged_block(node):
+    """Damage the backing's first block, and offer the area its good content."""
+    good = node.backing.read(0, BLOCK_BYTES)
+    node.backing.zero(0, BLOCK_BYTES)
+    node.area.save_if_room([(0, good)])
+
+
+def test_a_torn_save_of_a_supplied_block_costs_no_snapshot():
+    node = Node()
+    node.cut()
+    length = len(live_file(node).data)
+    supply_a_damaged_block(node)
+    del live_file(node).data[length:]
+    node.reopen(unchanged=((0, BLOCK_BYTES),))
+    assert node.held == [1]
+
+
+def test_no_snapshot_makes_room_for_a_supplied_block():
+    node = Node()
+    node.cut()
+    node.area.bytes_max = node.area.holdings().used_bytes
+    supply_a_damaged_block(node)
+    assert node.held == [1] and not node.area.holdings().length
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed(seed):
     node = Node(seed)

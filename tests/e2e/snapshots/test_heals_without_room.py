@@ -1,0 +1,74 @@
+"""The only copy of a snapshot gets the good block that a full disk cannot take as a heal."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.e2e.disks.test_full_disk import is_full, pair  # noqa: F401 (a fixture)
+from tests.e2e.snapshots import steps
+from tests.e2e.verify.test_checked_reads import lose_beta, punch_hole
+from tests.e2e.verify.test_damage import BLOCK, CONTENT, start_covered, switch, wait_cold, write
+from tests.e2e.verify.test_verify import UNSAMPLED, verify
+from tests.support.daemon import MIB
+from tests.support.small_disk import fill_up, make_room
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.slow
+
+#: They lie in different pieces of a check.
+HOLES = UNSAMPLED, UNSAMPLED + MIB // 2
+
+
+def list_holes_on_a_full_disk(pair, primary):
+    """Leave alpha with the only copy of a snapshot, listed holes and no room."""
+    alpha, beta = pair.nodes
+    beta.volumes = (replace(beta.volumes[0], options=('snapshot_size = "1M"',)),)
+    beta.write_config()
+    start_covered(pair)
+    wait_cold(alpha, beta)
+    lose_beta(pair)
+    steps.create(alpha, "old")
+    write(alpha, 0, b"n" * 3 * MIB)  # beta then has no room for the snapshot
+    beta.start()
+    pair.wait_in_sync()
+    if primary is beta:
+        switch(pair, beta)
+    for offset in HOLES:
+        punch_hole(alpha.backing(), offset)
+    verify(primary, exit_status=10)
+    fill_up(alpha, 0)
+
+
+@pytest.mark.parametrize("primary", ["alpha", "beta"])
+@pytest.mark.parametrize("span", [(UNSAMPLED, MIB), (UNSAMPLED - 2 * MIB, 3 * MIB)])
+def test_a_trim_goes_on_and_the_snapshot_stays_whole(pair, primary, span):
+    node = getattr(pair, primary)
+    list_holes_on_a_full_disk(pair, node)
+    offset, length = span
+    with steps.connected(node) as client:
+        client.trim(length, offset)
+    assert steps.read(pair.alpha, "r0@old") == CONTENT
+
+
+def test_a_write_does_not_wait_for_the_full_secondary(pair):
+    list_holes_on_a_full_disk(pair, pair.beta)
+    write(pair.beta, UNSAMPLED, b"n" * BLOCK)
+    make_room(pair.alpha)
+    pair.wait_in_sync()
+    verify(pair.beta, "--heal")  # for the hole that was not overwritten
+    assert steps.read(pair.alpha, "r0@old") == CONTENT
+
+
+def test_a_write_waits_for_the_full_primary(pair):
+    alpha = pair.alpha
+    list_holes_on_a_full_disk(pair, alpha)
+    with steps.connected(alpha) as client:
+        client.aio_pwrite(b"n" * BLOCK, UNSAMPLED)
+        client.poll(100)
+        alpha.wait_volume(is_full, "is full")
+        make_room(alpha)
+        while client.aio_in_flight():
+            client.poll(-1)
+        assert client.pread(BLOCK, UNSAMPLED) == b"n" * BLOCK
+    assert steps.read(alpha, "r0@old") == CONTENT
