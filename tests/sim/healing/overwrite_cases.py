@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import VerifyOrder
+from repl.core.resync.source import Source
 from repl.core.snapshots.exchange import Exchange
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing import seeds
@@ -181,6 +183,24 @@ def no_disk_has_room_for_the_heals(pair: Pair) -> None:
     overwrite(pair, AT, 2 * BLOCK_BYTES)
     expect_whole_snapshot(pair.primary)
     expect_whole_snapshot(pair.secondary)
+
+
+@case
+def a_resync_target_supplies_two_heals_without_room(pair: Pair) -> None:
+    primary = pair.primary
+    pair.write(OTHER)
+    pair.lose_secondary()
+    take_snapshot(pair)
+    overwrite(pair, 0)
+    for offset in (OTHER, AT):
+        pair.checker.plant(primary, offset, 1)
+    verify_alone(pair)
+    work_of(primary).refuses_repairs = True
+    with mock.patch.object(Source, "advance"):
+        pair.secondary.start()
+        pair.until(lambda: primary.core.state.peers[pair.secondary.name].phase is Phase.SOURCE)
+        overwrite(pair, OTHER, AT + BLOCK_BYTES - OTHER)
+    expect_whole_snapshot(primary)
 
 
 @case

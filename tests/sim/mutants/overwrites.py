@@ -62,7 +62,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _bug(
         "end-the-heals-of-a-write-at-a-full-disk",
-        "no_disk_has_room_for_the_heals",
+        "a_resync_target_supplies_two_heals_without_room",
         Edit("Check._fail_to_write", " or self._aim.outlasts_full_disk", ""),
         Rule.SPREAD,
     ),
