@@ -34,6 +34,7 @@ NEVER_QUICK = (
     "orders/",
     "sim/clones/",
     "sim/healing/test_beside_mismatches.py",
+    "sim/healing/test_overwrite_cases.py",
     "sim/snapshots/test_shortage.py",
     "sim/sweep/",
     "sim/three/test_unrelated.py",
