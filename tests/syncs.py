@@ -39,6 +39,10 @@ _UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_d
 _DELTA = "disk/delta/test_delta.py::"
 _SAVES = f"{_DELTA}test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended"
 _AREA = "disk/replica/snapshots/test_power_cuts.py::"
+_SUPPLIED = (
+    "disk/replica/snapshots/test_damage.py::"
+    "test_a_power_loss_in_the_save_of_supplied_blocks_costs_no_snapshot"
+)
 _FLEETING = f"{_AREA}test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut"
 _CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_index_names_them"
 _AREA_MADE = (
@@ -190,6 +194,8 @@ PROOFS = {
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),
     "repl/disk/delta/delta.py::Delta.append": _SAVES,
+    "repl/disk/delta/delta.py::Delta.append_untorn": _SUPPLIED,
+    "repl/disk/delta/delta.py::Delta._write_batch": _SUPPLIED,
     "repl/disk/delta/delta.py::Delta._give_notice": (
         f"{_DELTA}test_a_power_cut_in_a_save_beyond_the_notices_costs_no_earlier_block"
     ),

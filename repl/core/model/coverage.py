@@ -192,13 +192,6 @@ class Coverage:
         is_guarded = self.is_on and self.guards.has_digest_in(offset, length)
         return is_guarded or bool(self.condemned.within(offset, length))
 
-    def guarded_and_covered(self) -> list[Span]:
-        """Return the guarded blocks that have their digests, and so were not being written."""
-        if not self.is_on:
-            return []
-        guarded = spans_within(self.guards.ranges, 0, self.uncovered.size_bytes)
-        return [part for span in guarded for part in spans_in(self.uncovered, *span, False)]
-
     def release_condemned(self, offset: int, length: int) -> None:
         """Record that the whole blocks of a range are the data, also for the snapshots."""
         self.condemned.release(offset, length, self.uncovered.size_bytes)

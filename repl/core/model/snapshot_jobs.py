@@ -29,8 +29,6 @@ class Load:
     length: int
     #: The backing may have lost data, which the snapshots share.
     is_doubted: bool
-    #: Ranges that no write has changed. An unfinished save may have had `Save.supplied` for them.
-    unchanged: tuple[Span, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

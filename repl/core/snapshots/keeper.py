@@ -87,8 +87,7 @@ class Keeper:
         self._gate.close()
         volume.coverage.track_outgoing(True)
         self.is_loading = True
-        unchanged = tuple(volume.coverage.guarded_and_covered())
-        load = jobs.Load(record.snapshots_serial, record.snapshots_length, is_doubted, unchanged)
+        load = jobs.Load(record.snapshots_serial, record.snapshots_length, is_doubted)
         self._procedure.start(self._load(load, record.inconsistent))
 
     def _load(self, load: jobs.Load, was_inconsistent: bool) -> Steps:

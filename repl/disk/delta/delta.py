@@ -87,9 +87,6 @@ class QuickTerms(NamedTuple):
     page_that_lacks: Callable[[int], list[int] | None]
 
 
-ReadBacking = Callable[[int], Buffer | None]
-
-
 class Delta:
     """An open delta. Use `create` or `open` to get one. `salt` tells it from every other."""
 
@@ -127,13 +124,12 @@ class Delta:
         salt: int,
         size_bytes: int,
         length_min: int,
-        read_backing: ReadBacking | None = None,
+        read_backing: Callable[[int], Buffer] | None = None,
     ) -> Delta:
         """Open a delta after a crash or a close. Raises Damaged if it has lost a durable batch.
 
         length_min: a length of the log that is known to have been durable.
-        read_backing: for a delta whose base is the backing, returns one of the backing's blocks,
-            or None if that block is known to be unchanged.
+        read_backing: for a delta whose base is the backing, returns one of the backing's blocks.
         """
         # A killed process may have left writes in the page cache, also ones that have failed.
         sync_or_fail(file)
@@ -271,11 +267,7 @@ class Delta:
         """
         if not blocks:
             return
-        if (
-            len(self._changed) >= CHANGED_PAGES_MAX
-            or self.length - self._indexed_length >= UNINDEXED_BYTES_MAX
-        ):
-            self.checkpoint()
+        self._checkpoint_if_due()
         batches: list[Batch] = []
         end = self.length
         try:
@@ -301,6 +293,34 @@ class Delta:
             start = max(0, self._uncached_length - CACHED_BYTES)
             self._uncached_length = end - end % PAGE_BYTES
             self._file.forget_cached(self._layout.log_offset + start, self._uncached_length - start)
+
+    def append_untorn(self, blocks: list[Saved]) -> None:
+        """Like `append`, for blocks that differ from the backing's.
+
+        `open` would take a torn batch of them for a lost one. So no header is written before its
+        data is durable, and no notice lists them. A lack of space may leave some of them added.
+        """
+        for first in range(0, len(blocks), BATCH_BLOCKS_MAX):
+            self._checkpoint_if_due()
+            own = blocks[first : first + BATCH_BLOCKS_MAX]
+            try:
+                batch = self._write_batch(self.length, own, is_header_last=True)
+            except SyncFailed:
+                raise
+            except OSError:
+                self._cut_off()
+                raise
+            sync_or_fail(self._file)
+            self._index(batch)
+        if self._layout.notices_bytes:
+            self._confirm()
+
+    def _checkpoint_if_due(self) -> None:
+        if (
+            len(self._changed) >= CHANGED_PAGES_MAX
+            or self.length - self._indexed_length >= UNINDEXED_BYTES_MAX
+        ):
+            self.checkpoint()
 
     def quick_append(self, size_bytes: int) -> QuickAppend | None:
         """Return a cheaper way to make small appends of so many bytes in all, if there is one.
@@ -387,12 +407,20 @@ class Delta:
         except OSError as error:
             raise SyncFailed(error.errno, error.strerror) from error
 
-    def _write_batch(self, start: int, blocks: list[Saved]) -> Batch:
+    def _write_batch(
+        self, start: int, blocks: list[Saved], *, is_header_last: bool = False
+    ) -> Batch:
         log_offset = self._layout.log_offset
         if log_offset + start + _batch_bytes(len(blocks)) > FILE_BYTES_MAX:
             raise OSError(errno.ENOSPC, "a file has reached the size that its format allows")
         encode = formats.encode_batch
         buffers, end, numbers, entries = encode(self._salt, log_offset, start, self.length, blocks)
+        if is_header_last:
+            header, *data = buffers
+            if data:
+                self._file.write(data, log_offset + start + len(header))
+            sync_or_fail(self._file)
+            buffers = [header]
         self._file.write(buffers, log_offset + start)
         return Batch(start, end, self.length, numbers, entries)
 
@@ -486,7 +514,7 @@ class Delta:
 
     # Recovery.
 
-    def _recover(self, length_min: int, read_backing: ReadBacking | None) -> None:
+    def _recover(self, length_min: int, read_backing: Callable[[int], Buffer] | None) -> None:
         """Index the batches behind the checkpoint, and cut off those that a crash has torn."""
         batches: deque[Batch] = deque()
         end, file_end = self.length, self._file.size_bytes() - self._layout.log_offset
@@ -507,8 +535,7 @@ class Delta:
         if read_backing is not None:
             # The backing changes only after the sync of a batch. So such a batch was not torn.
             for block, checksum in self._dropped([*batches, *later], notices):
-                data = read_backing(block)
-                if data is not None and not _was_saved_as(data, checksum):
+                if not _was_saved_as(read_backing(block), checksum):
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
             self._cut_off()

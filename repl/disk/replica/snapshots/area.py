@@ -18,7 +18,6 @@ import errno
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Final, Protocol
 
 from nbdserver.linux.shortage import SyncFailed, is_shortage
@@ -220,7 +219,7 @@ class Area:
                 length = max(length, job.length)
             try:
                 file = folder.open(records.delta_name(link.number))
-                read_backing = None if link.base else partial(self._read_block, job.unchanged)
+                read_backing = None if link.base else self._read_block
                 salt = self._salt(link.number)
                 deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
             except (Damaged, FileNotFoundError) as error:
@@ -240,12 +239,8 @@ class Area:
     def _salt(self, number: int) -> int:
         return (self.id + number * 0x9E3779B97F4A7C15) % (1 << 64)
 
-    def _read_block(self, unchanged: Sequence[Span], block: int) -> Buffer | None:
-        """Return a block of the backing, or None if it is known to be unchanged."""
-        offset = block * BLOCK_BYTES
-        if any(start <= offset < start + length for start, length in unchanged):
-            return None
-        return read_blocks(self.backing, offset, BLOCK_BYTES)
+    def _read_block(self, block: int) -> Buffer:
+        return read_blocks(self.backing, block * BLOCK_BYTES, BLOCK_BYTES)
 
     # The snapshot index.
 
@@ -392,8 +387,20 @@ class Area:
     def save_if_room(self, pieces: list[Piece]) -> None:
         """Like `save` for good blocks that no write waits for. It gives up no snapshot."""
         live = self._live
-        if live is not None and (blocks := live.lacking(pieces)):
-            self._append(live, blocks)
+        if live is None or not (blocks := live.lacking(pieces)):
+            return
+        size_bytes = bytes_for(blocks)
+        self._look(size_bytes)
+        if not self._has_room(size_bytes):
+            return
+        try:
+            live.append_untorn(blocks)
+        except OSError as error:
+            if not _is_full(error):
+                raise
+        else:
+            self._free_bytes -= size_bytes
+            self._unsynced_bytes = 0
 
     def _append(self, live: Delta, blocks: list[Saved]) -> bool:
         """Add blocks to the live delta, or return False if there is no room for them."""

@@ -272,7 +272,7 @@ class Node:
                 self.backing.blocks[number] = self._synced.blocks.get(number, ZERO_BLOCK)
         self._synced = self.backing.copy()
 
-    def reopen(self, *, is_doubted=False, unchanged=()):
+    def reopen(self, *, is_doubted=False):
         """Start a new process."""
         before, self.area = self.area, Area(self.place, AREA_ID, self.backing)
         self.area.bytes_max = before.bytes_max
@@ -280,7 +280,7 @@ class Node:
             self.place.purge()
             self.changed.clear_all()
         else:
-            self.area.load(jobs.Load(*self.recorded, is_doubted, unchanged))
+            self.area.load(jobs.Load(*self.recorded, is_doubted))
             self._end_job()
 
     # Checks.

@@ -3,10 +3,13 @@
 import contextlib
 import copy
 import errno
+import itertools
+from functools import partial
 
 import pytest
 
 from repl.core.model import snapshot_index
+from repl.disk.delta import delta
 from repl.disk.delta.format import (
     BLOCK_BYTES,
     NOTICE_BLOCKS,
@@ -172,28 +175,43 @@ def test_the_notice_of_a_torn_save_costs_nothing_then_or_later():
     node.check()
 
 
-def supply_a_damaged_block(node):
-    """Damage the backing's first block, and offer the area its good content."""
-    good = node.backing.read(0, BLOCK_BYTES)
-    node.backing.zero(0, BLOCK_BYTES)
+def supply_damaged_blocks(node, count=1):
+    """Damage the backing's first blocks, and offer the area their good content."""
+    good = node.backing.read(0, count * BLOCK_BYTES)
+    node.backing.write(0, b"x" * len(good))
     node.area.save_if_room([(0, good)])
 
 
-def test_a_torn_save_of_a_supplied_block_costs_no_snapshot():
+@pytest.mark.parametrize("count", [1, 40])
+@pytest.mark.parametrize("seed", range(12))
+def test_a_power_loss_in_the_save_of_supplied_blocks_costs_no_snapshot(seed, count, monkeypatch):
+    monkeypatch.setattr(delta, "BATCH_BLOCKS_MAX", 35)
+    for steps in itertools.count():
+        node = Node(100 * seed + steps)
+        node.cut()
+        is_stopped = node.place.is_stopped_in(partial(supply_damaged_blocks, node, count), steps)
+        node.place.lose_power(node.dice)
+        node.reopen()
+        assert node.held == [1]
+        if not is_stopped:
+            node.check_whole()
+            return
+
+
+def test_the_loss_of_a_supplied_block_is_noticed():
     node = Node()
     node.cut()
-    length = len(live_file(node).data)
-    supply_a_damaged_block(node)
-    del live_file(node).data[length:]
-    node.reopen(unchanged=((0, BLOCK_BYTES),))
-    assert node.held == [1]
+    supply_damaged_blocks(node)
+    truncate(live_file(node).data, LOG_OFFSET)
+    node.reopen()
+    assert node.held == []
 
 
 def test_no_snapshot_makes_room_for_a_supplied_block():
     node = Node()
     node.cut()
     node.area.bytes_max = node.area.holdings().used_bytes
-    supply_a_damaged_block(node)
+    supply_damaged_blocks(node)
     assert node.held == [1] and not node.area.holdings().length
 
 
