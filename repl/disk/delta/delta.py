@@ -522,7 +522,8 @@ class Delta:
             batches.append(batch)
             end = batch.end
         later = list(self._batches_between(end, file_end))
-        notices = formats.decode_notices(self._salt, self._file.read(0, self._layout.notices_bytes))
+        raw_notices = self._file.read(0, self._layout.notices_bytes)
+        notices = formats.decode_notices(self._salt, raw_notices)
         lengths = [each.durable_length for each in (*batches, *later)]
         lengths += [each.durable_length for each in notices]
         durable_length = max([length_min, self.length, *lengths])
@@ -539,7 +540,12 @@ class Delta:
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
             self._cut_off()
-        if read_backing is not None and self._layout.notices_bytes and self.length > durable_length:
+        if read_backing is None or not self._layout.notices_bytes:
+            return
+        if any(notice.end > self.length for notice in notices):
+            # A heal or new damage can change their blocks unsaved, and a start would see a loss.
+            self._confirm(erased_bytes=len(raw_notices.rstrip(b"\0")))
+        elif self.length > durable_length:
             self._confirm()
 
     def _dropped(self, batches: list[Batch], notices: list[AppendNotice]) -> list[tuple[int, int]]:
@@ -556,10 +562,15 @@ class Delta:
                 dropped += [pair for pair in notice.blocks if wanted.takes(pair[0])]
         return dropped
 
-    def _confirm(self) -> None:
-        """Record the log's length as durable, because a crash may have kept a batch unnoticed."""
+    def _confirm(self, erased_bytes: int = 0) -> None:
+        """Record the log's length as durable, because a crash may have kept a batch unnoticed.
+
+        It replaces the notices that begin within `erased_bytes`.
+        """
+        notice = formats.encode_notices(self._salt, self.length, self.length, [])
+        sectors = max(1, -(-erased_bytes // SECTOR_BYTES))
         try:
-            self._file.write([formats.encode_notices(self._salt, self.length, self.length, [])], 0)
+            self._file.write([notice.ljust(sectors * SECTOR_BYTES, b"\0")], 0)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

@@ -199,8 +199,10 @@ def fail_for_space(stored):
 
 
 def tear_the_data(stored):
+    notices = stored.file.data[: LAYOUT.notices_bytes]
     save(stored.delta, range(100, 200))
     stored.file.data[-SECTOR_BYTES:] = bytes(SECTOR_BYTES)
+    stored.file.data[: LAYOUT.notices_bytes] = notices  # erasing the new ones would sync too
     stored.reopen()
 
 

@@ -175,6 +175,19 @@ def test_the_notice_of_a_torn_save_costs_nothing_then_or_later():
     node.check()
 
 
+@pytest.mark.parametrize("count", [1, 2 * NOTICE_BLOCKS])
+def test_the_notice_of_a_torn_save_costs_nothing_after_a_heal(count):
+    node = Node()
+    node.cut()
+    last = (count - 1) * BLOCK_BYTES
+    good = node.backing.read(last, BLOCK_BYTES)
+    node.backing.write(last, b"rot")
+    crash_in_a_save(node, 0, count, keeps="notice")
+    node.backing.write(last, good)
+    node.reopen()
+    node.check()
+
+
 def supply_damaged_blocks(node, count=1):
     """Damage the backing's first blocks, and offer the area their good content."""
     good = node.backing.read(0, count * BLOCK_BYTES)
