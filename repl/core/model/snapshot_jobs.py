@@ -56,8 +56,8 @@ class Save:
     covers: tuple[Cover, ...] = ()
     #: It has no blocks of its own. The lane adds some while it runs.
     is_open: bool = False
-    #: (offset, data) of good blocks that the backing could not take. They are saved first, but only
-    #: if no snapshot has to make room.
+    #: (offset, data) of good blocks that the backing could not take. They are saved first. No
+    #: snapshot makes room for them until a change needs their save.
     supplied: tuple[tuple[int, bytes], ...] = ()
 
 

@@ -1,5 +1,6 @@
 """The only copy of a snapshot gets the good block that a full disk cannot take as a heal."""
 
+import subprocess
 from dataclasses import replace
 
 import pytest
@@ -72,3 +73,27 @@ def test_a_write_waits_for_the_full_primary(pair):
             client.poll(-1)
         assert client.pread(BLOCK, UNSAMPLED) == b"n" * BLOCK
     assert steps.read(alpha, "r0@old") == CONTENT
+
+
+def test_the_snapshot_that_outlasts_the_oldest_stays_whole(pair):
+    alpha, beta = pair.nodes
+    for node, size in ((alpha, "4M"), (beta, "1M")):
+        node.volumes = (replace(node.volumes[0], options=(f'snapshot_size = "{size}"',)),)
+        node.write_config()
+    start_covered(pair)
+    wait_cold(alpha, beta)
+    lose_beta(pair)
+    steps.create(alpha, "oldest")
+    content = steps.write(alpha, (0, 2 * MIB))
+    steps.create(alpha, "old")
+    write(alpha, 0, b"n" * (3 * MIB // 2))
+    beta.start()
+    pair.wait_in_sync()
+    hole = f"-o{UNSAMPLED}", f"-l{MIB}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, alpha.backing()], check=True)
+    verify(alpha, exit_status=10)
+    fill_up(alpha, 0)
+    with steps.connected(alpha) as client:
+        client.trim(MIB, UNSAMPLED)
+    assert list(steps.holders(alpha)) == ["old"]
+    assert steps.read(alpha, "r0@old") == content

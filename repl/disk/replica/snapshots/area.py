@@ -46,6 +46,8 @@ MERGE_BYTES = 1 << 20
 ROOMY_BYTES = 16 << 20
 #: Quick saves may then take this much, before an ordinary one measures the free space again.
 QUICK_BYTES: Final = 1 << 20
+#: So many supplied blocks wait in memory for room.
+SUPPLIED_BLOCKS_MAX: Final = 8192
 #: A disk that has gone may come back. It then costs the blocks of one save, and not all snapshots.
 _UNREADABLE: Final = BAD_SECTOR | {errno.ENXIO, errno.ENODEV}
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
@@ -127,6 +129,8 @@ class Area:
         #: The spare bookmarks that stay until the next cut, because a change map was unreadable.
         self._postponed_bookmarks: set[int] = set()
         self._live: Delta | None = None
+        #: The good content of damaged blocks for which the live delta has had no room.
+        self._supplied: dict[int, bytes] = {}
         #: What the deltas take that count against the limit and do not grow with a save.
         self._settled_bytes = 0
         self._is_live_counted = self._has_work = False
@@ -304,7 +308,10 @@ class Area:
     def _show(self, index: SnapshotIndex, deltas: Mapping[int, Delta]) -> None:
         self.view = AreaView(index, {link.number: deltas[link.number] for link in index.links})
         live, merges = index.live, index.merges()
+        before = self._live
         self._live = None if live is None else deltas[live.number]
+        if self._live is not before:
+            self._supplied.clear()  # another delta may need newer content
         self._is_fleeting = index.is_fleeting
         kept = self._merges.keys() & merges
         self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
@@ -374,6 +381,7 @@ class Area:
         bad: set[int] = set()
         if unread or checker is not None:
             pieces, bad = self._examine(pieces, checker, unread)
+            self._save_supplied(bad)
         while (live := self._live) is not None and (blocks := live.lacking(pieces)):
             if bad:
                 bad &= {block for block, _checksum, _data in blocks}
@@ -385,22 +393,44 @@ class Area:
             self._make_room()
 
     def save_if_room(self, pieces: list[Piece]) -> None:
-        """Like `save` for good blocks that no write waits for. It gives up no snapshot."""
+        """Like `save` for good blocks that no write waits for. It gives up no snapshot.
+
+        Without room, they are kept for the `save` that finds them damaged in the backing.
+        """
+        if self._append_supplied(pieces):
+            return
+        for first, data in pieces:
+            for at in range(0, len(data), BLOCK_BYTES):
+                self._supplied[first + at // BLOCK_BYTES] = bytes(data[at : at + BLOCK_BYTES])
+        excess = max(0, len(self._supplied) - SUPPLIED_BLOCKS_MAX)
+        for block in list(self._supplied)[:excess]:
+            del self._supplied[block]
+
+    def _save_supplied(self, bad: set[int]) -> None:
+        """Save the good content that is kept of these blocks. May give up snapshots."""
+        kept = sorted(bad & self._supplied.keys())
+        pieces: list[Piece] = [(block, self._supplied.pop(block)) for block in kept]
+        while pieces and not self._append_supplied(pieces):
+            self._make_room()
+
+    def _append_supplied(self, pieces: list[Piece]) -> bool:
+        """Add those blocks that the live delta lacks, or return False if there is no room."""
         live = self._live
         if live is None or not (blocks := live.lacking(pieces)):
-            return
+            return True
         size_bytes = bytes_for(blocks)
         self._look(size_bytes)
         if not self._has_room(size_bytes):
-            return
+            return False
         try:
             live.append_untorn(blocks)
         except OSError as error:
             if not _is_full(error):
                 raise
-        else:
-            self._free_bytes -= size_bytes
-            self._unsynced_bytes = 0
+            return False
+        self._free_bytes -= size_bytes
+        self._unsynced_bytes = 0
+        return True
 
     def _append(self, live: Delta, blocks: list[Saved]) -> bool:
         """Add blocks to the live delta, or return False if there is no room for them."""
