@@ -33,6 +33,8 @@ void rules_begin_run(Rules *rules, double now_s)
         slot->has_asked_for_intents = false;
 
     rules->now_s = now_s;
+    /* The core may have taken the ACK of a write in the lane. */
+    rules_time_peer(rules);
     rules->needs_core = false;
     rules->owes_ack = false;
     memset(rules->declined, 0, sizeof rules->declined);

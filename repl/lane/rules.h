@@ -271,6 +271,8 @@ struct Rules {
     bool owns_sync;
     uint64_t sync_covers_seq;
     double sync_begun_s;
+    /* The peer's time for the writes up to this frame has been counted. */
+    uint64_t timed_seq;
     /* The watermarks of `inbound` have moved since the last ACK. */
     bool owes_ack;
 
@@ -295,6 +297,8 @@ bool rules_tick(Rules *rules, double now_s);
 Slot *rules_admit(Rules *rules, const Header *header);
 /* The whole payload is in the slot, and a frame's checksum is right. */
 void rules_arrived(Rules *rules, Slot *slot);
+/* Count the time that the peer has taken for the writes that it has newly acknowledged. */
+void rules_time_peer(Rules *rules);
 /* Take an ACK, or decline it and return false. */
 bool rules_on_ack(Rules *rules, int link, uint64_t applied, uint64_t durable, uint64_t received);
 void rules_transfer_ended(Rules *rules, Slot *slot, int32_t result);

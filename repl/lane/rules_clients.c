@@ -359,9 +359,13 @@ static bool reaches(uint64_t seq, uint64_t wanted_seq)
     return wanted_seq && seq >= wanted_seq;
 }
 
-/* Count the time that the peer has taken for the writes that an ACK covers. */
-static void time_peer(Rules *rules, uint64_t before, uint64_t applied)
+void rules_time_peer(Rules *rules)
 {
+    uint64_t before = rules->timed_seq;
+    uint64_t applied = rules->grant.links[0].acked_seq;
+    rules->timed_seq = applied;
+    if (applied <= before)
+        return;
     for (const Slot *slot = rules->slots.oldest; slot; slot = slot->newer) {
         if (!is_begun(slot) || slot->seqs[0] <= before || slot->seqs[0] > applied)
             continue;
@@ -382,10 +386,9 @@ bool rules_on_ack(Rules *rules, int index, uint64_t applied, uint64_t durable, u
         rules_decline(rules, index, DECLINE_CONTROL_FRAME);
         return false;
     }
-    if (index == 0 && applied > link->acked_seq)
-        time_peer(rules, link->acked_seq, applied);
     rules->journal.heard_s[index] = rules->now_s;
     link->acked_seq = applied;
+    rules_time_peer(rules);
     link->durable_seq = durable;
     if (received > link->received_seq)
         link->received_seq = received;
