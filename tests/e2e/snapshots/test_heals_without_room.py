@@ -75,7 +75,8 @@ def test_a_write_waits_for_the_full_primary(pair):
     assert steps.read(alpha, "r0@old") == CONTENT
 
 
-def test_the_snapshot_that_outlasts_the_oldest_stays_whole(pair):
+def keep_two_snapshots_near_their_limit(pair):
+    """Leave alpha alone with "oldest" and "old". Return the content of "old"."""
     alpha, beta = pair.nodes
     for node, size in ((alpha, "4M"), (beta, "1M")):
         node.volumes = (replace(node.volumes[0], options=(f'snapshot_size = "{size}"',)),)
@@ -87,6 +88,12 @@ def test_the_snapshot_that_outlasts_the_oldest_stays_whole(pair):
     content = steps.write(alpha, (0, 2 * MIB))
     steps.create(alpha, "old")
     write(alpha, 0, b"n" * (3 * MIB // 2))
+    return content
+
+
+def test_the_snapshot_that_outlasts_the_oldest_stays_whole(pair):
+    alpha, beta = pair.nodes
+    content = keep_two_snapshots_near_their_limit(pair)
     beta.start()
     pair.wait_in_sync()
     hole = f"-o{UNSAMPLED}", f"-l{MIB}"
@@ -96,4 +103,27 @@ def test_the_snapshot_that_outlasts_the_oldest_stays_whole(pair):
     with steps.connected(alpha) as client:
         client.trim(MIB, UNSAMPLED)
     assert list(steps.holders(alpha)) == ["old"]
+    assert steps.read(alpha, "r0@old") == content
+
+
+def test_good_blocks_that_wait_for_room_outlast_the_start_of_a_resync(pair):
+    alpha, beta = pair.nodes
+    content = keep_two_snapshots_near_their_limit(pair)
+    room_bytes = 4 * MIB - alpha.volume()["snapshots"]["used_bytes"]
+    write(alpha, 3 * MIB // 2, b"n" * (room_bytes // BLOCK - 10) * BLOCK)
+    beta.start()
+    pair.wait_in_sync()
+    data = b"n" * 16 * BLOCK
+    hole = f"-o{UNSAMPLED}", f"-l{len(data)}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, alpha.backing()], check=True)
+    verify(alpha, exit_status=10)
+    fill_up(alpha, 0)
+    with steps.connected(alpha) as client:
+        client.aio_pwrite(data, UNSAMPLED)
+        client.poll(100)
+        alpha.wait_volume(is_full, "is full")
+        switch(pair, beta)
+    write(beta, UNSAMPLED, data)
+    make_room(alpha)
+    pair.wait_in_sync()
     assert steps.read(alpha, "r0@old") == content

@@ -310,8 +310,8 @@ class Area:
         live, merges = index.live, index.merges()
         before = self._live
         self._live = None if live is None else deltas[live.number]
-        if self._live is not before:
-            self._supplied.clear()  # another delta may need newer content
+        if self._supplied and self._live is not before:
+            self._supplied = self._still_current(before)
         self._is_fleeting = index.is_fleeting
         kept = self._merges.keys() & merges
         self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
@@ -323,6 +323,19 @@ class Area:
         self._settled_bytes = sum(deltas[link.number].used_bytes for link in settled)
         spare = index.spare_bookmark(self._postponed_bookmarks)
         self._has_work = bool(merges or spare or self._unindexed())
+
+    def _still_current(self, former: Delta | None) -> dict[int, bytes]:
+        """Return the supplied blocks that no write has changed while `former` was the live delta.
+
+        A resync begins with a cut, and may bring the write for which they were supplied.
+        """
+        if former is None or self._live is None:
+            return {}
+        try:
+            unsaved = former.lacking(list(self._supplied.items()))
+        except OSError:
+            return {}  # without its index, any of them may be outdated
+        return {block: self._supplied[block] for block, _checksum, _data in unsaved}
 
     def _unindexed(self) -> Delta | None:
         closed = (each for each in self.view.deltas.values() if each is not self._live)

@@ -5,6 +5,7 @@ import copy
 import errno
 import itertools
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,7 +22,15 @@ from repl.disk.delta.format import (
 )
 from repl.disk.replica.snapshots import reading, records
 from repl.disk.replica.snapshots.area import read_blocks
-from tests.disk.replica.snapshots.model import AREA_ID, RUNS, SIZE_BYTES, Content, Node, node_with
+from tests.disk.replica.snapshots.model import (
+    AREA_ID,
+    NO_LIMIT,
+    RUNS,
+    SIZE_BYTES,
+    Content,
+    Node,
+    node_with,
+)
 
 LOG_OFFSET = Layout(SIZE_BYTES).log_offset
 
@@ -226,6 +235,45 @@ def test_no_snapshot_makes_room_for_a_supplied_block():
     node.area.bytes_max = node.area.holdings().used_bytes
     supply_damaged_blocks(node)
     assert node.held == [1] and not node.area.holdings().length
+
+
+def supply_without_room(node):
+    node.area.bytes_max = node.area.holdings().used_bytes
+    supply_damaged_blocks(node)
+    node.area.bytes_max = NO_LIMIT
+
+
+def save_the_first_block_as_damaged(node):
+    checker = Mock(damaged=lambda offset, data: [(offset, len(data))])
+    node.area.save([(0, node.backing.read(0, BLOCK_BYTES))], checker)
+
+
+@pytest.mark.parametrize("change", ["cut", "merge"])
+def test_a_supplied_block_outlasts_the_live_delta(change):
+    node = Node()
+    node.cut()
+    node.cut()
+    supply_without_room(node)
+    if change == "cut":
+        node.contents[node.cut()] = node.contents[1]
+    else:
+        node.delete(2)
+        node.settle()
+    save_the_first_block_as_damaged(node)
+    for snapshot_id in node.held:
+        node.check_snapshot(snapshot_id)
+
+
+def test_no_later_snapshot_gets_a_supplied_block_that_was_overwritten():
+    node = Node()
+    node.cut()
+    supply_without_room(node)
+    node.backing.write(0, node.contents[1].read(0, BLOCK_BYTES))
+    node.fill(0)
+    later = node.cut()
+    save_the_first_block_as_damaged(node)
+    with pytest.raises(Damaged):
+        node.check_snapshot(later)
 
 
 @pytest.mark.parametrize("seed", range(8))
