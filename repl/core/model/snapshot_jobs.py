@@ -56,8 +56,8 @@ class Save:
     covers: tuple[Cover, ...] = ()
     #: It has no blocks of its own. The lane adds some while it runs.
     is_open: bool = False
-    #: (offset, data) of good blocks that the backing could not take. They are saved first. No
-    #: snapshot makes room for them until a change needs their save.
+    #: (offset, data) of good blocks that the backing could not take. They are saved first. The
+    #: area deletes no snapshot for them, until a write is about to replace them.
     supplied: tuple[tuple[int, bytes], ...] = ()
 
 

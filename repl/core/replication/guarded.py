@@ -3,8 +3,8 @@
 That digest may be the only proof of which replica has the good copy. So the write takes these steps
 before any replica gets it:
 
-1. If the block is damaged on this replica, the write waits until the disk has room for it.
-2. The snapshots save the block. That may use up the room, so step 1 is repeated.
+1. If the block is damaged on this replica, the write waits until the disk has free space for it.
+2. The node copies the block into its snapshot area. That may fill the disk, so step 1 is repeated.
 3. This replica condemns its damage.
 4. The write uncovers its blocks, and is launched.
 
