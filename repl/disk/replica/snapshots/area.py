@@ -394,7 +394,7 @@ class Area:
         bad: set[int] = set()
         if unread or checker is not None:
             pieces, bad = self._examine(pieces, checker, unread)
-            self._save_supplied(bad)
+            self._save_supplied(bad, checker)
         while (live := self._live) is not None and (blocks := live.lacking(pieces)):
             if bad:
                 bad &= {block for block, _checksum, _data in blocks}
@@ -419,10 +419,15 @@ class Area:
         for block in list(self._supplied)[:excess]:
             del self._supplied[block]
 
-    def _save_supplied(self, bad: set[int]) -> None:
+    def _save_supplied(self, bad: set[int], checker: Checker | None) -> None:
         """Save the good content that is kept of these blocks. May give up snapshots."""
         kept = sorted(bad & self._supplied.keys())
         pieces: list[Piece] = [(block, self._supplied.pop(block)) for block in kept]
+        if checker is not None:
+            # An operator's repair changes a block's right content without a save.
+            pieces = [
+                (at, data) for at, data in pieces if not checker.damaged(at * BLOCK_BYTES, data)
+            ]
         while pieces and not self._append_supplied(pieces):
             self._make_room()
 

@@ -244,7 +244,9 @@ def supply_without_room(node):
 
 
 def save_the_first_block_as_damaged(node):
-    checker = Mock(damaged=lambda offset, data: [(offset, len(data))])
+    """Save it with the digest of its content in the newest snapshot."""
+    right = node.contents[node.held[-1]].read(0, BLOCK_BYTES)
+    checker = Mock(damaged=lambda offset, data: [] if data == right else [(offset, len(data))])
     node.area.save([(0, node.backing.read(0, BLOCK_BYTES))], checker)
 
 
@@ -271,6 +273,18 @@ def test_no_later_snapshot_gets_a_supplied_block_that_was_overwritten():
     node.backing.write(0, node.contents[1].read(0, BLOCK_BYTES))
     node.fill(0)
     later = node.cut()
+    node.backing.write(0, b"rot")
+    save_the_first_block_as_damaged(node)
+    with pytest.raises(Damaged):
+        node.check_snapshot(later)
+
+
+def test_no_later_snapshot_gets_a_supplied_block_that_a_repair_has_outdated():
+    node = Node()
+    node.cut()
+    supply_without_room(node)
+    later = node.cut()  # a repair has accepted the damage, which takes no save
+    node.backing.write(0, b"rot")
     save_the_first_block_as_damaged(node)
     with pytest.raises(Damaged):
         node.check_snapshot(later)
