@@ -33,7 +33,8 @@ def backups_in(node, store="far"):
 def test_a_renamed_volume_keeps_its_data_snapshots_and_backups(nodes):
     alpha, beta, gamma = nodes
     content = fill(nodes, "db", "--nodes=alpha,beta")
-    (first,) = backups_in(alpha)
+    # If the secondary's answer is lost, the primary makes a second backup.
+    first = max(backups_in(alpha))
     taken = ctl(gamma, "snapshot", "create", "db")["name"]
     before = listed(gamma, "db")
 
