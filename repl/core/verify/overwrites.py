@@ -6,6 +6,9 @@ block in the same way, and a new replica gets the blocks long before it gets the
 
 **The overwrite rule.** While the volume has a snapshot, listed damage is healed before a write
 replaces it. The write goes on if no connected replica supplies the block.
+
+A secondary without space for that heal may disconnect at the write, and miss the later ones. So its
+snapshots first get the good blocks for the rest of its listed damage too.
 """
 
 from __future__ import annotations
@@ -13,14 +16,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
-from repl.core.model.differences import Span
+from repl.core.model.condemned import spans_within
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span
 from repl.core.model.states import Phase
 from repl.core.replication.heals import Verdict
 from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
 from repl.core.verify.partial_writes import PartialWrites
 from repl.core.verify.rescue import Rescue
 from repl.core.verify.urgent import Urgent
+
+#: The most that a full secondary gets at once. Its area keeps no more in memory, and clients wait.
+SUPPLY_BYTES_MAX: Final = 32 << 20
 
 
 @dataclass(slots=True)
@@ -49,6 +57,8 @@ class Overwrites:
         #: Returns whether this node, or a connected replica, holds a snapshot.
         self.has_snapshots: Callable[[], bool] = lambda: False
         self._question: _Question | None = None
+        #: By name, the connection and the list with which a full secondary was last supplied.
+        self._supplied: dict[str, tuple[int, Differences]] = {}
 
     def judge(self, span: Span) -> Verdict:
         """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
@@ -84,7 +94,49 @@ class Overwrites:
             self._ask_peers(question.span, then)
 
     def _ask_peers(self, span: Span, then: Callable[[], None]) -> None:
-        self._urgent.heal_for_snapshots(self._damage_for_peers(span), then)
+        damaged = self._damage_for_peers(span)
+        if damaged:
+            then = partial(self._supply_full_replicas, span, then)
+        self._urgent.heal_for_snapshots(damaged, then)
+
+    def _supply_full_replicas(self, span: Span, then: Callable[[], None]) -> None:
+        """Offer the replicas whose heal for a write has failed their other good blocks too."""
+        full = [peer for peer in self._volume.named() if self._has_failed_heal(peer, span)]
+
+        def on_supplied() -> None:
+            for peer in full:
+                self._supplied[peer.name] = self._state_of(peer)
+            then()
+
+        spans = [each for peer in full for each in self._damage_beside(peer, span)]
+        self._urgent.heal_for_snapshots(spans, on_supplied)
+
+    def _has_failed_heal(self, peer: Peer, span: Span) -> bool:
+        """Return whether a replica still lists blocks of a write that are good here."""
+        if self._was_supplied(peer):
+            return False
+        left = spans_within(self._partial_writes.damage_of(peer), *span)
+        return any(self._own_damage_bytes(each) < each[1] for each in left)
+
+    def _was_supplied(self, peer: Peer) -> bool:
+        return self._supplied.get(peer.name) == self._state_of(peer)
+
+    def _state_of(self, peer: Peer) -> tuple[int, Differences]:
+        return peer.connection_number, self._partial_writes.damage_of(peer)
+
+    def _damage_beside(self, peer: Peer, span: Span) -> list[Span]:
+        """Return a replica's damage outside a write, up to the limit.
+
+        What follows the write comes first, because a large write arrives in parts.
+        """
+        damage = self._partial_writes.damage_of(peer)
+        start = span[0] - span[0] % BLOCK_BYTES
+        end = min(sum(span) + -sum(span) % BLOCK_BYTES, self._volume.size_bytes)
+        within = spans_within(damage, start, end - start)
+        behind = spans_within(damage, end, self._volume.size_bytes - end)
+        before = spans_within(damage, 0, start)
+        left_bytes = SUPPLY_BYTES_MAX - sum(length for _offset, length in within)
+        return _first_bytes(behind + before, left_bytes)
 
     def _ask_newcomer(self, span: Span, then: Callable[[], None]) -> None:
         newcomer = self._newcomer
@@ -134,6 +186,16 @@ class Overwrites:
         if extra is None or extra is self._volume.third or extra.source is None:
             return None
         return extra
+
+
+def _first_bytes(spans: list[Span], left_bytes: int) -> list[Span]:
+    first = []
+    for offset, length in spans:
+        if left_bytes <= 0:
+            break
+        first.append((offset, min(length, left_bytes)))
+        left_bytes -= length
+    return first
 
 
 def _can_supply(peer: Peer) -> bool:

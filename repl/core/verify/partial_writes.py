@@ -17,7 +17,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched
 from repl.core.model.verify_results import Results
 from repl.core.replication.heals import Verdict
-from repl.core.state.volume_state import VolumeState
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.state import VerifyState
 from repl.core.verify.urgent import Urgent
 
@@ -92,14 +92,16 @@ class PartialWrites:
         """Return the parts of a span that are damaged on another replica in sync."""
         return self._their_damage_in([(span[0], sum(span))])
 
+    def damage_of(self, peer: Peer) -> Differences:
+        """Return the listed damage of another replica, or none if it is not in sync."""
+        return self._results().damage_of(peer.node_id).ranges if peer.phase in _IN_SYNC else ()
+
     def _damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
         """Return the damage within these bounds, here and on each replica in sync."""
         return _within(self._state.damaged, bounds) + self._their_damage_in(bounds)
 
     def _their_damage_in(self, bounds: list[tuple[int, int]]) -> list[Span]:
-        results = self._results()
-        in_sync = [peer for peer in self._volume.named() if peer.phase in _IN_SYNC]
-        theirs = [results.damage_of(peer.node_id).ranges for peer in in_sync]
+        theirs = map(self.damage_of, self._volume.named())
         return [part for each in theirs for part in _within(each, bounds)]
 
 

@@ -61,6 +61,16 @@ def test_a_write_does_not_wait_for_the_full_secondary(pair):
     assert steps.read(pair.alpha, "r0@old") == CONTENT
 
 
+@pytest.mark.parametrize("holes", [HOLES, HOLES[::-1]])
+def test_the_full_secondary_gets_all_good_blocks_before_it_leaves(pair, holes):
+    list_holes_on_a_full_disk(pair, pair.beta)
+    for offset in holes:
+        write(pair.beta, offset, b"n" * BLOCK)
+    make_room(pair.alpha)
+    pair.wait_in_sync()
+    assert steps.read(pair.alpha, "r0@old") == CONTENT
+
+
 def test_a_write_waits_for_the_full_primary(pair):
     alpha = pair.alpha
     list_holes_on_a_full_disk(pair, alpha)

@@ -50,7 +50,9 @@ def overwrite(pair: Pair, offset: int = AT, length: int = BLOCK_BYTES, wait_s: f
 
 
 def expect_whole_snapshot(node: Node) -> None:
-    is_whole = not node.core.snapshots.exchange.damaged
+    # A resync's target also takes a snapshot of its own, which shares the damage.
+    taken = node.core.snapshots.find("old")
+    is_whole = taken.id not in node.core.snapshots.exchange.damaged
     expect(is_whole, Rule.SPREAD, f"the snapshot on {node.name} has lost a block")
 
 
@@ -183,6 +185,40 @@ def no_disk_has_room_for_the_heals(pair: Pair) -> None:
     overwrite(pair, AT, 2 * BLOCK_BYTES)
     expect_whole_snapshot(pair.primary)
     expect_whole_snapshot(pair.secondary)
+
+
+def list_damage_of_a_full_secondary(pair: Pair) -> None:
+    pair.write(OTHER)
+    take_snapshot(pair)
+    for offset in (OTHER, AT):
+        pair.checker.plant(pair.secondary, offset, 1)
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
+    work_of(pair.secondary).refuses_repairs = True
+
+
+@case
+def a_full_secondary_leaves_before_the_second_overwrite(pair: Pair) -> None:
+    list_damage_of_a_full_secondary(pair)
+    secondary = pair.secondary
+    overwrite(pair)
+    pair.lose_secondary()
+    overwrite(pair, OTHER)
+    with without_fetches():
+        secondary.start()
+        pair.until(pair.world.established)
+        expect_whole_snapshot(secondary)
+
+
+@case
+def a_full_secondary_gets_its_good_blocks_once(pair: Pair) -> None:
+    pair.write(AT + BLOCK_BYTES)
+    pair.checker.plant(pair.secondary, AT + BLOCK_BYTES, 1)
+    list_damage_of_a_full_secondary(pair)
+    overwrite(pair)
+    gate = type(pair.secondary.core.state.gate)
+    with mock.patch.object(gate, "supply") as supply:
+        overwrite(pair, OTHER)
+    expect(supply.call_count == 1, Rule.LIVENESS, "each write waits for all damaged blocks")
 
 
 @case

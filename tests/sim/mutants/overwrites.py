@@ -67,6 +67,20 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SPREAD,
     ),
     _bug(
+        "let-a-full-secondary-leave-without-its-good-blocks",
+        "a_full_secondary_leaves_before_the_second_overwrite",
+        Edit(
+            "Overwrites._supply_full_replicas", "if self._has_failed_heal(peer, span)", "if False"
+        ),
+        Rule.SPREAD,
+    ),
+    _bug(
+        "supply-a-full-secondary-at-each-overwrite",
+        "a_full_secondary_gets_its_good_blocks_once",
+        Edit("Overwrites._has_failed_heal", "if self._was_supplied(peer):", "if False:"),
+        Rule.LIVENESS,
+    ),
+    _bug(
         "remove-the-digest-of-damage-on-a-full-disk",
         "a_write_is_abandoned_on_a_full_disk",
         Edit("GuardedWrites._needs_room", "if write.kind is WriteKind.TRIM:", "if True:"),
