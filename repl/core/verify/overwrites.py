@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from repl.core.model.condemned import spans_within
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span
@@ -44,6 +44,15 @@ class _Question:
     then: Callable[[], None] | None
 
 
+class _Supplied(NamedTuple):
+    """A full secondary needs its good blocks again once any of this has changed."""
+
+    connection_number: int
+    damage: Differences
+    #: A block that was saved for one snapshot does not serve a later one.
+    snapshot_ids: list[int]
+
+
 class Overwrites:
     """The `Healer` of `replication/heals.py`. It adds this rule to that of `PartialWrites`."""
 
@@ -56,9 +65,11 @@ class Overwrites:
         self._rescue = rescue
         #: Returns whether this node, or a connected replica, holds a snapshot.
         self.has_snapshots: Callable[[], bool] = lambda: False
+        #: Returns the ids of the snapshots, once for each replica that is known to hold them.
+        self.held_snapshots: Callable[[], list[int]] = list
         self._question: _Question | None = None
-        #: By name, the connection and the list with which a full secondary was last supplied.
-        self._supplied: dict[str, tuple[int, Differences]] = {}
+        #: By name, the state in which a full secondary was last supplied.
+        self._supplied: dict[str, _Supplied] = {}
 
     def judge(self, span: Span) -> Verdict:
         """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
@@ -121,8 +132,9 @@ class Overwrites:
     def _was_supplied(self, peer: Peer) -> bool:
         return self._supplied.get(peer.name) == self._state_of(peer)
 
-    def _state_of(self, peer: Peer) -> tuple[int, Differences]:
-        return peer.connection_number, self._partial_writes.damage_of(peer)
+    def _state_of(self, peer: Peer) -> _Supplied:
+        damage = self._partial_writes.damage_of(peer)
+        return _Supplied(peer.connection_number, damage, self.held_snapshots())
 
     def _damage_beside(self, peer: Peer, span: Span) -> list[Span]:
         """Return a replica's damage outside a write, up to the limit.

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 HOLES = UNSAMPLED, UNSAMPLED + MIB // 2
 
 
-def list_holes_on_a_full_disk(pair, primary):
+def list_holes_on_a_full_disk(pair, primary, holes=HOLES):
     """Leave alpha with the only copy of a snapshot, listed holes and no room."""
     alpha, beta = pair.nodes
     beta.volumes = (replace(beta.volumes[0], options=('snapshot_size = "1M"',)),)
@@ -35,7 +35,7 @@ def list_holes_on_a_full_disk(pair, primary):
     pair.wait_in_sync()
     if primary is beta:
         switch(pair, beta)
-    for offset in HOLES:
+    for offset in holes:
         punch_hole(alpha.backing(), offset)
     verify(primary, exit_status=10)
     fill_up(alpha, 0)
@@ -69,6 +69,22 @@ def test_the_full_secondary_gets_all_good_blocks_before_it_leaves(pair, holes):
     make_room(pair.alpha)
     pair.wait_in_sync()
     assert steps.read(pair.alpha, "r0@old") == CONTENT
+
+
+def test_the_full_secondary_gets_the_good_blocks_again_for_a_later_snapshot(pair):
+    alpha, beta = pair.nodes
+    trimmed = UNSAMPLED + MIB
+    list_holes_on_a_full_disk(pair, beta, (*HOLES, trimmed))
+    with steps.connected(beta) as client:
+        client.trim(BLOCK, trimmed)
+    content = steps.read(beta, "r0")
+    steps.create(beta, "new")
+    write(beta, 0, b"m" * 3 * MIB)  # beta gives up its copy
+    for offset in HOLES:
+        write(beta, offset, b"n" * BLOCK)
+    make_room(alpha)
+    pair.wait_in_sync()
+    assert steps.read(alpha, "r0@new") == content
 
 
 def test_a_write_waits_for_the_full_primary(pair):
