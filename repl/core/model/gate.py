@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.differences import Differences, blocks_of, overlapping
 from repl.core.model.snapshot_jobs import Save, Span
 
 
@@ -34,6 +36,9 @@ class Gate:
         self._writes: list[Span] = []
         self._zeroings: list[Span] = []
         self._supplied: list[tuple[int, bytes]] = []
+        #: The supplied blocks that the area may keep in memory, and those that it is to forget.
+        self._kept: set[int] = set()
+        self._withdrawn: set[int] = set()
         #: The changes that were marked while the gate was closed, and do not wait.
         self._unsaved: list[Span] = []
         #: The saves that have been taken, each with the volume's size at that time.
@@ -69,6 +74,26 @@ class Gate:
         """Have the next save take the right content of damaged blocks, before any later change."""
         if self.saves:
             self._supplied.append((offset, data))
+            blocks = blocks_of([(offset, len(data))])
+            self._kept |= blocks
+            self._withdrawn -= blocks
+            self.is_wanted = True
+
+    def on_damage_changed(self, before: Differences, now: Differences) -> None:
+        """Withdraw the supplied blocks that have left this replica's list of damage.
+
+        An operator's repair may have changed their right content, and that takes no save.
+        """
+        if not self._kept or now == before:
+            return
+        gone = {
+            at
+            for at in self._kept
+            if not overlapping(now, at, at + 1) and overlapping(before, at, at + 1)
+        }
+        self._kept -= gone
+        if gone and self.saves:
+            self._withdrawn |= gone
             self.is_wanted = True
 
     def _enqueue(self, spans: list[Span], offset: int, length: int) -> int:
@@ -114,9 +139,13 @@ class Gate:
         if self.is_closed or not self.is_wanted:
             return None
         zeroings = self.whole_blocks(self._zeroings) if self._zeroings else []
-        save = Save(self.whole_blocks(self._writes), zeroings, supplied=tuple(self._supplied))
+        save = Save(self.whole_blocks(self._writes), zeroings)
+        if self._supplied or self._withdrawn:
+            save = replace(
+                save, supplied=tuple(self._supplied), withdrawn=frozenset(self._withdrawn)
+            )
+            self._supplied, self._withdrawn = [], set()
         self._writes, self._zeroings, self.is_wanted = [], [], False
-        self._supplied = []
         self._running.append((save, self._blocks.size_bytes))
         return save
 

@@ -59,6 +59,8 @@ class Save:
     #: (offset, data) of good blocks that the backing could not take. They are saved first. The
     #: area deletes no snapshot for them, until a write is about to replace them.
     supplied: tuple[tuple[int, bytes], ...] = ()
+    #: The offsets of supplied blocks that the area must no longer keep for such a write.
+    withdrawn: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -748,6 +748,7 @@ class Verification(Feature):
             self._proven = proven
         before = self.state.damaged
         self.state.damaged = union(proven, self._forgotten.ranges)
+        self._volume.gate.on_damage_changed(before, self.state.damaged)
         if before and not self.state.damaged:
             coverage.condemned.on_no_damage_left()
 

@@ -1,17 +1,28 @@
 """The only copy of a snapshot gets the good block that a full disk cannot take as a heal."""
 
+import shutil
 import subprocess
 from dataclasses import replace
 
 import pytest
 
+from repl.disk.replica.digests import FREE_BYTES_MIN
 from tests.e2e.disks.test_full_disk import is_full, pair  # noqa: F401 (a fixture)
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_checked_reads import lose_beta, punch_hole
-from tests.e2e.verify.test_damage import BLOCK, CONTENT, start_covered, switch, wait_cold, write
+from tests.e2e.verify.test_damage import (
+    BLOCK,
+    CONTENT,
+    DATA,
+    start_covered,
+    switch,
+    wait_cold,
+    wait_covered,
+    write,
+)
 from tests.e2e.verify.test_verify import UNSAMPLED, verify
 from tests.support.daemon import MIB
-from tests.support.small_disk import fill_up, make_room
+from tests.support.small_disk import fill_up, make_room, small_disk
 
 # ruff: noqa: F811
 
@@ -101,13 +112,14 @@ def test_a_write_waits_for_the_full_primary(pair):
     assert steps.read(alpha, "r0@old") == CONTENT
 
 
-def keep_two_snapshots_near_their_limit(pair):
+def keep_two_snapshots_near_their_limit(pair, start=start_covered):
     """Leave alpha alone with "oldest" and "old". Return the content of "old"."""
     alpha, beta = pair.nodes
     for node, size in ((alpha, "4M"), (beta, "1M")):
-        node.volumes = (replace(node.volumes[0], options=(f'snapshot_size = "{size}"',)),)
+        options = (*node.volumes[0].options, f'snapshot_size = "{size}"')
+        node.volumes = (replace(node.volumes[0], options=options),)
         node.write_config()
-    start_covered(pair)
+    start(pair)
     wait_cold(alpha, beta)
     lose_beta(pair)
     steps.create(alpha, "oldest")
@@ -152,4 +164,29 @@ def test_good_blocks_that_wait_for_room_outlast_the_start_of_a_resync(pair):
     write(beta, UNSAMPLED, data)
     make_room(alpha)
     pair.wait_in_sync()
+    assert steps.read(alpha, "r0@old") == content
+
+
+def start_with_digests_only_on_beta(pair):
+    pair.start_in_sync(primary=pair.alpha)
+    write(pair.alpha, 0, DATA)
+    verify(pair.alpha)
+    wait_covered(pair.beta)
+
+
+def test_a_good_block_that_waits_for_room_needs_no_digest_on_its_node(pair):
+    alpha, beta = pair.nodes
+    state_dir = pair.mounts.enter_context(small_disk(alpha.state_dir))
+    filler_bytes = shutil.disk_usage(state_dir).free - FREE_BYTES_MIN + MIB
+    (state_dir / "filler").write_bytes(bytes(filler_bytes))
+    alpha.volumes = (replace(alpha.volumes[0], options=(f'snapshot_dir = "{alpha.folder}"',)),)
+    content = keep_two_snapshots_near_their_limit(pair, start_with_digests_only_on_beta)
+    beta.start()
+    pair.wait_in_sync()
+    hole = f"-o{UNSAMPLED}", f"-l{MIB}"
+    subprocess.run(["fallocate", "--punch-hole", *hole, alpha.backing()], check=True)
+    verify(alpha, exit_status=10)
+    fill_up(alpha, 0)
+    with steps.connected(alpha) as client:
+        client.trim(MIB, UNSAMPLED)
     assert steps.read(alpha, "r0@old") == content

@@ -419,6 +419,11 @@ class Area:
         for block in list(self._supplied)[:excess]:
             del self._supplied[block]
 
+    def forget_supplied(self, offsets: Iterable[int]) -> None:
+        """Drop the good content that is kept of the blocks at these offsets."""
+        for offset in offsets:
+            self._supplied.pop(offset // BLOCK_BYTES, None)
+
     def _save_supplied(self, bad: set[int], checker: Checker | None) -> None:
         """Save the good content that is kept of these blocks. May give up snapshots."""
         kept = sorted(bad & self._supplied.keys())
@@ -426,7 +431,7 @@ class Area:
         if checker is not None:
             # An operator's repair changes a block's right content without a save.
             pieces = [
-                (at, data) for at, data in pieces if not checker.damaged(at * BLOCK_BYTES, data)
+                (at, data) for at, data in pieces if not checker.refutes(at * BLOCK_BYTES, data)
             ]
         while pieces and not self._append_supplied(pieces):
             self._make_room()

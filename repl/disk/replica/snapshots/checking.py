@@ -77,6 +77,14 @@ class Checker:
                 spans += self.damaged(start, bytes(length + -length % BLOCK_BYTES))
         return spans
 
+    def refutes(self, offset: int, data: Buffer) -> bool:
+        """Return whether a stored digest contradicts another replica's content of a block.
+
+        That this replica's copy is condemned says nothing of that content.
+        """
+        covers = [replace(e, condemned=()) for e in self._covers.get(offset >> EXTENT_SHIFT, ())]
+        return bool(Checker(self._expected, covers).damaged(offset, data))
+
     def damaged(self, offset: int, data: Buffer) -> list[Span]:
         """Return those of the whole blocks from `offset` on that differ from their digests."""
         view, spans = memoryview(data), []

@@ -286,6 +286,8 @@ class SnapshotJobs:
             assert isinstance(each.job.work, jobs.Save)
             if supplied := each.job.work.supplied:
                 area.save_if_room([_piece_of(offset, data) for offset, data in supplied])
+            if withdrawn := each.job.work.withdrawn:
+                area.forget_supplied(withdrawn)
             covers += each.job.work.covers
             pieces += each.pieces
             failed += each.failed

@@ -247,6 +247,7 @@ def save_the_first_block_as_damaged(node):
     """Save it with the digest of its content in the newest snapshot."""
     right = node.contents[node.held[-1]].read(0, BLOCK_BYTES)
     checker = Mock(damaged=lambda offset, data: [] if data == right else [(offset, len(data))])
+    checker.refutes = checker.damaged
     node.area.save([(0, node.backing.read(0, BLOCK_BYTES))], checker)
 
 
@@ -263,6 +264,16 @@ def test_a_supplied_block_outlasts_the_live_delta(change):
         node.settle()
     save_the_first_block_as_damaged(node)
     for snapshot_id in node.held:
+        node.check_snapshot(snapshot_id)
+
+
+def test_no_snapshot_gets_a_supplied_block_that_was_withdrawn():
+    node = Node()
+    snapshot_id = node.cut()
+    supply_without_room(node)
+    node.area.forget_supplied([0])
+    save_the_first_block_as_damaged(node)
+    with pytest.raises(Damaged):
         node.check_snapshot(snapshot_id)
 
 
