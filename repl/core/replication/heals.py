@@ -15,6 +15,7 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from repl.core.model.differences import Differences, Span
+from repl.core.model.outbox import WriteKind
 from repl.core.model.write import Write
 from repl.core.replication.freezes import Freezes, HeldRequest
 from repl.core.state.volume_state import VolumeState
@@ -42,7 +43,7 @@ class Healer(Protocol):
     def rests_of(self, span: Span) -> list[tuple[int, int]]:
         """Return (start, end) of what a write to `span` leaves unchanged, but uncovers."""
 
-    def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
+    def heal(self, span: Span, then: Callable[[Verdict], None], *, is_trim: bool) -> None:
         """Heal the blocks for that write. `then` gets `PROCEED` or `REJECT`, perhaps at once."""
 
 
@@ -139,4 +140,5 @@ class Heals:
         # Later requests wait too, so that all keep their order.
         self._freezes.freeze(_FREEZE)
         self._freezes.hold_first(request)
-        self.healer.heal((write.offset, write.length), on_healed)
+        span = write.offset, write.length
+        self.healer.heal(span, on_healed, is_trim=write.kind is WriteKind.TRIM)

@@ -133,11 +133,6 @@ class Exchange:
         found = (each for each in by_id.values() if each.name and each.id not in gone)
         return sorted(found, key=lambda each: each.rank)
 
-    def held_ids(self) -> list[int]:
-        """Return the id of each copy of a snapshot on this node, its peer and its follower."""
-        held = (*self.of_follower.snapshots, *self.theirs.snapshots, *self._keeper.index.snapshots)
-        return [each.id for each in held]
-
     def known_deleted(self) -> set[int]:
         """Return the ids that this node, its peer or its follower lists as deleted on purpose.
 

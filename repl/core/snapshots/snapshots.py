@@ -84,7 +84,6 @@ class Snapshots(Feature):
         verification.awaits_snapshots = self.check.is_awaited
         verification.damaged_snapshots = self.damaged
         verification.overwrites.has_snapshots = lambda: bool(self.exchange.known())
-        verification.overwrites.held_snapshots = self.exchange.held_ids
         writes.trims.peer_saves = lambda: bool(
             self.exchange.theirs.snapshots or self.exchange.of_third.snapshots
         )

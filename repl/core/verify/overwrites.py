@@ -8,7 +8,8 @@ block in the same way, and a new replica gets the blocks long before it gets the
 replaces it. The write goes on if no connected replica supplies the block.
 
 A secondary without space for that heal may disconnect at the write, and miss the later ones. So its
-snapshots first get the good blocks for the rest of its listed damage too.
+snapshots first get the good blocks for the rest of its listed damage too. A trim of whole blocks
+needs no space, so it does not wait for that.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from repl.core.model.condemned import spans_within
-from repl.core.model.differences import BLOCK_BYTES, Differences, Span
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.states import Phase
 from repl.core.replication.heals import Verdict
 from repl.core.state.volume_state import Peer, ResyncObserver, VolumeState
@@ -44,15 +45,6 @@ class _Question:
     then: Callable[[], None] | None
 
 
-class _Supplied(NamedTuple):
-    """A full secondary needs its good blocks again once any of this has changed."""
-
-    connection_number: int
-    damage: Differences
-    #: A block that was saved for one snapshot does not serve a later one.
-    snapshot_ids: list[int]
-
-
 class Overwrites:
     """The `Healer` of `replication/heals.py`. It adds this rule to that of `PartialWrites`."""
 
@@ -65,11 +57,7 @@ class Overwrites:
         self._rescue = rescue
         #: Returns whether this node, or a connected replica, holds a snapshot.
         self.has_snapshots: Callable[[], bool] = lambda: False
-        #: Returns the ids of the snapshots, once for each replica that is known to hold them.
-        self.held_snapshots: Callable[[], list[int]] = list
         self._question: _Question | None = None
-        #: By name, the state in which a full secondary was last supplied.
-        self._supplied: dict[str, _Supplied] = {}
 
     def judge(self, span: Span) -> Verdict:
         """Return `PROCEED` or `HEAL_FIRST` for a write to `span`. This changes nothing."""
@@ -81,10 +69,13 @@ class Overwrites:
         """See `PartialWrites.rests_of`."""
         return self._partial_writes.rests_of(span)
 
-    def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
+    def heal(self, span: Span, then: Callable[[Verdict], None], *, is_trim: bool) -> None:
         """Heal the blocks for that write. `then` gets `PROCEED` or `REJECT`, perhaps at once."""
-        heal_rests = partial(self._partial_writes.heal, span, then)
-        self._ask_peers(span, partial(self._ask_newcomer, span, heal_rests))
+        last_steps = partial(self._partial_writes.heal, span, then)
+        has_rests = any(start < end for start, end in self.rests_of(span))
+        if has_rests or not is_trim:
+            last_steps = partial(self._supply_full_replicas, span, last_steps)
+        self._ask_peers(span, partial(self._ask_newcomer, span, last_steps))
 
     def tick(self) -> None:
         """End the wait for a newcomer that is late, has left, or has become the peer."""
@@ -105,36 +96,18 @@ class Overwrites:
             self._ask_peers(question.span, then)
 
     def _ask_peers(self, span: Span, then: Callable[[], None]) -> None:
-        damaged = self._damage_for_peers(span)
-        if damaged:
-            then = partial(self._supply_full_replicas, span, then)
-        self._urgent.heal_for_snapshots(damaged, then)
+        self._urgent.heal_for_snapshots(self._damage_for_peers(span), then)
 
     def _supply_full_replicas(self, span: Span, then: Callable[[], None]) -> None:
         """Offer the replicas whose heal for a write has failed their other good blocks too."""
         full = [peer for peer in self._volume.named() if self._has_failed_heal(peer, span)]
-
-        def on_supplied() -> None:
-            for peer in full:
-                self._supplied[peer.name] = self._state_of(peer)
-            then()
-
         spans = [each for peer in full for each in self._damage_beside(peer, span)]
-        self._urgent.heal_for_snapshots(spans, on_supplied)
+        self._urgent.heal_for_snapshots(spans if self.has_snapshots() else [], then)
 
     def _has_failed_heal(self, peer: Peer, span: Span) -> bool:
         """Return whether a replica still lists blocks of a write that are good here."""
-        if self._was_supplied(peer):
-            return False
         left = spans_within(self._partial_writes.damage_of(peer), *span)
         return any(self._own_damage_bytes(each) < each[1] for each in left)
-
-    def _was_supplied(self, peer: Peer) -> bool:
-        return self._supplied.get(peer.name) == self._state_of(peer)
-
-    def _state_of(self, peer: Peer) -> _Supplied:
-        damage = self._partial_writes.damage_of(peer)
-        return _Supplied(peer.connection_number, damage, self.held_snapshots())
 
     def _damage_beside(self, peer: Peer, span: Span) -> list[Span]:
         """Return a replica's damage outside a write, up to the limit.

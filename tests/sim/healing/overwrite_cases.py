@@ -210,15 +210,12 @@ def a_full_secondary_leaves_before_the_second_overwrite(pair: Pair) -> None:
 
 
 @case
-def a_full_secondary_gets_its_good_blocks_once(pair: Pair) -> None:
-    pair.write(AT + BLOCK_BYTES)
-    pair.checker.plant(pair.secondary, AT + BLOCK_BYTES, 1)
+def a_trim_waits_only_for_its_own_blocks(pair: Pair) -> None:
     list_damage_of_a_full_secondary(pair)
-    overwrite(pair)
     gate = type(pair.secondary.core.state.gate)
     with mock.patch.object(gate, "supply") as supply:
-        overwrite(pair, OTHER)
-    expect(supply.call_count == 1, Rule.LIVENESS, "each write waits for all damaged blocks")
+        seeds.ask(pair.scenario, [(OpKind.TRIM, AT, BLOCK_BYTES)], 30.0)
+    expect(supply.call_count == 1, Rule.LIVENESS, "each trim waits for all damaged blocks")
 
 
 @case

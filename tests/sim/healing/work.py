@@ -113,7 +113,7 @@ class DigestWork:
             parts = condemned_parts(offset, length)
             return [each for each in parts if not _has_any(forced, each)]
 
-        healer.heal = lambda span, then: heal(span, partial(on_healed, span, then))
+        healer.heal = lambda span, then, **how: heal(span, partial(on_healed, span, then), **how)
         core.coverage.condemned_parts = refused_parts
 
     def remove_file(self) -> None:

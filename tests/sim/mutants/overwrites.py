@@ -75,9 +75,9 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SPREAD,
     ),
     _bug(
-        "supply-a-full-secondary-at-each-overwrite",
-        "a_full_secondary_gets_its_good_blocks_once",
-        Edit("Overwrites._has_failed_heal", "if self._was_supplied(peer):", "if False:"),
+        "supply-a-full-secondary-at-each-trim",
+        "a_trim_waits_only_for_its_own_blocks",
+        Edit("Overwrites.heal", "if has_rests or not is_trim:", "if True:"),
         Rule.LIVENESS,
     ),
     _bug(
