@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 from repl.api.client import Client
 from repl.api.commands import (
@@ -19,12 +21,19 @@ from repl.api.standby import COPY_ID
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage, Unreadable
 from repl.backup.restoring.apply import Target, Writer
+from repl.backup.taking.snapshot import listed_damage
 from repl.messages.errors import Refused
 from repl.system.images import filled
 
+#: Damage is replaced in such units, because a write must cover all that shares a bit of the bitmap.
+REPLACED_BYTES: Final = 128 << 10
+
 
 def clone(target: Target, export: str, snapshot_id: str) -> None:
-    """Copy VOL@SNAPSHOT onto a blank volume, unless that is done. Raises ReplError."""
+    """Copy VOL@SNAPSHOT onto a new volume, unless that is done. Raises ReplError.
+
+    A volume that has begun as a seed of that snapshot needs only its damaged blocks.
+    """
     # Each attempt takes a snapshot to roll back to. Only one that has succeeded deletes them.
     if _named(target, "rollback") or not _named(target, "restored"):
         _copy(target, export, snapshot_id)
@@ -62,6 +71,41 @@ def _require_usable(client: Client, what: str, source: str, snapshot_id: str) ->
         raise suspect_refusal(what, source, found["name"], listing["node"])
 
 
+def _damaged_units(target: Target) -> Iterator[tuple[int, int]]:
+    """Yield the offset and the length of each unit that has listed damage."""
+    size_bytes = target.client.volume(target.volume)["size_bytes"]
+    starts: set[int] = set()
+    for each in listed_damage(target.client, target.volume):
+        if each["lost"] or each["damaged_on"]:
+            first = each["offset"] - each["offset"] % REPLACED_BYTES
+            starts.update(range(first, each["offset"] + each["length"], REPLACED_BYTES))
+    for start in sorted(starts):
+        yield start, min(REPLACED_BYTES, size_bytes - start)
+
+
+def _replace_damage(target: Target, image: ExportImage, writer: Writer) -> None:
+    """Write the zeroes too, because damage may have taken the place of a hole."""
+    for offset, length in _damaged_units(target):
+        held_bytes = min(length, image.size_bytes - offset)
+        data = image.read(offset, held_bytes) if held_bytes > 0 else b""
+        writer.send(offset, length, memoryview(data.ljust(length, b"\0")))
+
+
+def _write_data(target: Target, image: ExportImage, writer: Writer) -> None:
+    progress = ProgressFile(Path(target.client.socket_path).parent, target.volume)
+    try:
+        total_bytes = image.count_data_bytes()
+        done_bytes = 0
+        for offset, data in image.pieces():
+            progress.write(done_bytes, total_bytes)
+            done_bytes += len(data)
+            for start, end in filled(data):
+                part = memoryview(data)[start:end]
+                writer.send(offset + start, len(part), part)
+    finally:
+        progress.remove()
+
+
 def _copy(target: Target, export: str, snapshot_id: str) -> None:
     client, volume, (source, _, _) = target.client, target.volume, export.partition("@")
     what = f"{export} is not copied."
@@ -76,16 +120,10 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
             stack.callback(writer.close)
             _require_unfinished(target, export)  # from here on, the restore keeps clients out
             client.run(RestoreWrite(ticket=begun["ticket"]), volume)
-            progress = ProgressFile(Path(client.socket_path).parent, volume)
-            stack.callback(progress.remove)
-            total_bytes = image.count_data_bytes()
-            done_bytes = 0
-            for offset, data in image.pieces():
-                progress.write(done_bytes, total_bytes)
-                done_bytes += len(data)
-                for start, end in filled(data):
-                    part = memoryview(data)[start:end]
-                    writer.send(offset + start, len(part), part)
+            if client.volume(volume).get("seed_id") == snapshot_id:
+                _replace_damage(target, image, writer)
+            else:
+                _write_data(target, image, writer)
             writer.drain()
             # The holes are asked for on other connections, which a suspect copy would answer.
             _require_usable(client, what, source, snapshot_id)

@@ -272,6 +272,27 @@ def test_a_local_copy_finds_damage_that_no_node_knew_of(tmp_path, victim):
 
 
 @slow
+def test_the_only_seed_gets_its_damaged_blocks_from_the_source(tmp_path):
+    with cluster(tmp_path, "xfs", 3) as nodes:
+        alpha = nodes["alpha"]
+        with steps.connected(alpha, "db") as handle:
+            handle.trim(MIB, 3 * MIB)
+        ctl(alpha, "verify", "db")
+        alpha.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+        content = take(nodes)
+        for offset in (3 * MIB + 33 * BLOCK, 7 * MIB + 33 * BLOCK):  # in the hole, and in data
+            rot(nodes, alpha, offset)
+        ctl(alpha, "clone", "db@then", "new", "--nodes=alpha,gamma")
+        assert is_local(alpha)
+        ctl(alpha, "delete", "db", "--purge", "--confirm=db")
+        assert_each_replica_has(nodes, "new", content)
+        alpha.wait_volume(lambda v: not v["verify"]["differing_bytes"], "lists no damage", "new")
+        wait_for(
+            lambda: not ctl(alpha, "snapshot", "list", "new")["snapshots"], what="none is left"
+        )
+
+
+@slow
 def test_a_local_copy_does_not_take_a_damaged_hole_for_zeroes(tmp_path):
     with cluster(tmp_path, "ext4") as nodes:
         store_digests(nodes)

@@ -366,7 +366,7 @@ class Duties:
                 worker.gate.admit_earlier_device(False)
         source = entry.creation.source
         status = await self._volumes.workers[name].ask_volume()
-        needs_copy = bool(source) and not duty_decision.has_copy(entry, status)
+        needs_copy = bool(source) and await self._needs_copy(entry, status)
         if needs_copy:
             if entry.source_name not in self._reloader.config.volumes:
                 clones.require_source_here(self._reconciler.copy.catalogue, entry, self._node)
@@ -383,6 +383,21 @@ class Duties:
         if needs_copy:
             with contextlib.suppress(ReplError):  # it only costs space
                 await self._run(commands.SnapshotDelete(name=COPY_SNAPSHOT), name)
+        if needs_copy and duty_decision.is_damaged(status, self._node):
+            # Replaced blocks stay listed until they are checked. The status advises that too.
+            with contextlib.suppress(ReplError):
+                await self._run(commands.VerifyStart(heal=True, by=BY), name)
+
+    async def _needs_copy(self, entry: VolumeEntry, status: VolumeStatus) -> bool:
+        """Return whether a new volume lacks any data of the snapshot that it is to copy."""
+        # A reflink passes damage on, and the source's other replica may have the good blocks.
+        if not duty_decision.has_copy(entry, status) or duty_decision.is_damaged(
+            status, self._node
+        ):
+            return True
+        # A job that has replaced those may have been interrupted.
+        listed = await self._run(commands.SnapshotList(), entry.name)
+        return any(each["kind"] in ("rollback", "restored") for each in listed["snapshots"])
 
     async def _make_filesystem(self, name: str, kind: str) -> None:
         """Make a new volume's filesystem. Raises ReplError.

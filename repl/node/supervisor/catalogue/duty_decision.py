@@ -186,6 +186,13 @@ def has_copy(entry: VolumeEntry, status: VolumeStatus) -> bool:
     return bool(entry.creation.source_id) and status.get("seed_id") == entry.creation.source_id
 
 
+def is_damaged(status: VolumeStatus, node: str) -> bool:
+    """Return whether the node's replica has listed damage."""
+    verify = status.get("verify")
+    damage = verify["damage"].get(node) if verify else None
+    return damage is not None and damage["damaged_bytes"] > 0
+
+
 def _creation(facts: Facts, status: VolumeStatus) -> State | None:
     entry = facts.entry
     # A volume that is served has its generation, so the age of the request does not matter.
