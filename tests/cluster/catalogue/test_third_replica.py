@@ -19,13 +19,14 @@ from tests.cluster.catalogue.three import Cluster
 REPLACE_AFTER_S = 1800
 
 
-def decide(cluster):
+def decide(cluster, **known):
     """Let the primary decide once. A new entry is written, and its nodes have not taken it yet."""
     (node,) = cluster.view.primaries_of(cluster.volume)
     report = cluster.replica(node)
     away_s = {n: max(cluster.silent_s[n], 1.0) for n in cluster.volume.nodes}
     absences = {n: Stall(s, s) for n, s in away_s.items() if n not in report.three.in_sync}
     primary = Primary(node, report, (1,), Stall(), False, REPLACE_AFTER_S, absences=absences)
+    primary = replace(primary, **known)
     decided = third_replica.decide(cluster.view, cluster.volume, primary, cluster.random_id)
     if isinstance(decided, VolumeEntry):
         cluster.write(decided)
@@ -217,6 +218,49 @@ def test_the_only_undamaged_replica_does_not_move():
     for node in "ab":
         cluster.change_replica(node, has_damage=True)
     assert "only good copy" in decide(cluster).why
+
+
+def step_with_damage(cluster, named):
+    """Like `step`, while a and b report damage. Return the decision."""
+    cluster.run(named)
+    for node in "ab":
+        cluster.change_replica(node, has_damage=True)
+    return decide(cluster)
+
+
+@pytest.mark.parametrize("named", ["ab", "abd"])
+def test_the_excluded_replica_is_taken_back_if_both_others_turn_out_damaged(named):
+    cluster = moving()
+    step_with_damage(cluster, named)
+    assert (cluster.volume.excluded, cluster.volume.retired) == ("", ())
+
+
+def test_a_loss_that_only_the_primary_has_reported_keeps_the_leaving_replica():
+    cluster = moving()
+    cluster.run("abd")
+    assert decide(cluster, has_lost_blocks=True).move
+
+
+@pytest.mark.parametrize("named", ["abd", "ab", "abc"])
+def test_a_replica_that_is_taken_back_for_a_heal_is_not_excluded_again(named):
+    cluster = moving()
+    step_with_damage(cluster, "abd")
+    step_with_damage(cluster, named)
+    assert cluster.volume.excluded == ""
+
+
+def test_a_replica_that_catches_up_for_a_heal_is_not_excluded_again():
+    cluster = moving()
+    step_with_damage(cluster, "abd")
+    cluster.run("ab", third="c")
+    cluster.change_replica("c", is_whole=False)
+    assert "only good copy" in decide(cluster, has_lost_blocks=True).why
+
+
+def test_a_move_ends_beside_damage_once_the_newcomer_is_a_member():
+    cluster = moving()
+    step_with_damage(cluster, "adb")
+    assert retired(cluster) == "c"
 
 
 @pytest.mark.parametrize("leaving", "ac")

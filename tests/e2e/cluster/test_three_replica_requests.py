@@ -164,6 +164,33 @@ def test_an_evacuation_moves_the_primary_with_its_snapshot(nodes):
     assert steps.read(nodes["delta"], "db@first") == content
 
 
+@pytest.mark.parametrize("role", ["primary", "follower"])
+def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_others(nodes, role):
+    roles = create_three(nodes, "db", FIRST_THREE)
+    leaving = getattr(roles, role)
+    content = steps.write(roles.primary, (0, 4 * MIB), volume="db")
+    ctl(roles.primary, "snapshot", "create", "db", "first")
+    ctl(roles.primary, "verify", "db")
+    for node in roles:
+        node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+    for name, path in backings_of(nodes, "db").items():
+        if name != leaving.name:
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), b"rot", 3 * MIB + 33 * 4096)
+                os.fsync(file.fileno())
+
+    ctl(leaving, "move", "db", "--from", leaving.name, "--to", "delta", "--background")
+    wait_for(lambda: "only good copy" in str(listed(leaving, "db")), DEADLINE_S, "it waits")
+    wait_for(lambda: leaving.name in in_sync_on(nodes), DEADLINE_S, "the replica is back")
+    ctl(wait_serving(nodes, "db"), "verify", "db", "--heal", "--background")
+
+    wait_for(lambda: "delta" in listed(leaving, "db")["nodes"], DEADLINE_S, "the move has ended")
+    for node in judge_three(nodes, "db"):
+        wait_for(lambda n=node: n.name in steps.holders(n, "db").get("first", ()), DEADLINE_S)
+        assert steps.read(node, "db@first") == content
+    assert steps.read(wait_serving(nodes, "db"), "db") == content
+
+
 def begin_slow_move(nodes):
     """Begin to move the follower's replica to delta, and change one block. Return the roles."""
     roles = create_three(nodes, "db", FIRST_THREE)

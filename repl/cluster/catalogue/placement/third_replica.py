@@ -3,7 +3,7 @@
 A member is never replaced. A replica leaves in three steps: `handovers` makes it the follower, the
 entry's `excluded` has the others stop replicating with it, and the entry retires it. The primary
 takes each step on its own current report, and takes `excluded` back if that node is a member again,
-or if a member is lost. docs/internals/moves.md gives the reasons.
+if a member is lost, or if the others have lost a block. docs/internals/moves.md gives the reasons.
 """
 
 from __future__ import annotations
@@ -153,17 +153,25 @@ def why_needed(
     view: ClusterView, volume: VolumeEntry, leaving: str, primary: Primary
 ) -> Trouble | None:
     """Return why the replica on `leaving` may have data of which no other has a good copy."""
-    name = volume.name
     replica = _replica_on(volume, leaving)
-    own = view.report_of(name, replica)
+    own = view.report_of(volume.name, replica)
     if primary.report.has_diverged or (own is not None and own.has_diverged):
         return rebuilding.left_alone(view, volume, replica, primary.report)
     if leaving not in primary.report.three.in_sync:
         return None
+    return _others_damaged(view, volume, leaving, primary)
+
+
+def _others_damaged(
+    view: ClusterView, volume: VolumeEntry, leaving: str, primary: Primary
+) -> Trouble | None:
+    """Return a trouble unless a replica that stays is known to have no damage."""
+    name = volume.name
     reports = {each.node: view.report_of(name, each) for each in _besides(volume, leaving)}
     if primary.node in reports:
         reports[primary.node] = primary.report
-    if any(each is not None and not each.has_damage for each in reports.values()):
+    has_sound = any(each is not None and not each.has_damage for each in reports.values())
+    if has_sound and not primary.has_lost_blocks:
         return None
     why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
     return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
@@ -179,8 +187,11 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
         return rebuilding.adopted_data_trouble(move)
     if volume.excluded and leaving.node in report.three.members:
         return replace(volume, excluded="")
+    is_needed = _why_needed_for_heal(view, volume, move, primary) is not None
+    if is_needed and volume.excluded:
+        return replace(volume, excluded="")
     if move.newcomer.node in report.three.named:
-        return _finish(view, volume, move, primary)
+        return None if is_needed else _finish(view, volume, move, primary)
     if move.is_cancelled:
         return _call_off(volume, move, primary)
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
@@ -204,12 +215,30 @@ def _is_needed_back(
 
     If it then fails to catch up, the move becomes a rebuild, which does not try that again.
     """
-    if len(report.three.members) > 1 or move.is_replacement:
-        return False
+    own = _able_to_return(view, volume, move)
+    return len(report.three.members) <= 1 and own is not None and own.is_whole
+
+
+def _why_needed_for_heal(
+    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
+) -> Trouble | None:
+    """Return why the leaving replica must keep its place, or get it back from the newcomer.
+
+    The newcomer's copy may be the first to read a block that both others have lost. The leaving
+    replica need not be whole, because it is not while it catches up.
+    """
+    is_too_late = move.newcomer.node in primary.report.three.members
+    if is_too_late or _able_to_return(view, volume, move) is None:
+        return None
+    return _others_damaged(view, volume, move.leaving, primary)
+
+
+def _able_to_return(view: ClusterView, volume: VolumeEntry, move: Move) -> ReplicaReport | None:
+    """Return the report of the replica that leaves in a planned move, if that could catch up."""
     own = view.report_of(volume.name, _replica_on(volume, move.leaving))
-    if own is None or not own.is_whole:
-        return False
-    return not (own.is_unusable or own.is_held_back or own.has_diverged)
+    if move.is_replacement or own is None:
+        return None
+    return None if own.is_unusable or own.is_held_back or own.has_diverged else own
 
 
 def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
@@ -225,6 +254,8 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
             return replace(volume, move=replace(move, is_cancelled=True))
         return _awaits_staying(view, volume, leaving.node, primary)
     if trouble := why_needed(view, volume, leaving.node, primary):
+        return trouble
+    if trouble := _why_needed_for_heal(view, volume, move, primary):
         return trouble
     if not is_dead and is_copying_snapshots(view, volume, leaving.node):
         return None
