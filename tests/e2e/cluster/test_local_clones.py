@@ -28,6 +28,7 @@ from tests.support.nodes import Nodes
 from tests.support.own_filesystem import OwnFilesystem
 from tests.support.released import RELEASE_0_5, released_tree
 from tests.support.small_disk import needs_loop
+from tests.support.three_replicas import wait_three
 
 pytestmark = needs_loop
 slow = pytest.mark.slow
@@ -290,6 +291,30 @@ def test_the_only_seed_gets_its_damaged_blocks_from_the_source(tmp_path):
         wait_for(
             lambda: not ctl(alpha, "snapshot", "list", "new")["snapshots"], what="none is left"
         )
+
+
+@slow
+def test_a_clone_without_digests_gets_no_damage_that_those_of_its_source_show(tmp_path):
+    with cluster(tmp_path, "xfs") as nodes:
+        store_digests(nodes)
+        content = take(nodes)
+        rot(nodes, nodes["alpha"], 7 * MIB + 33 * BLOCK)
+        ctl(nodes["alpha"], "clone", "db@then", "new", "digests=false")
+        assert_each_replica_has(nodes, "new", content)
+
+
+@slow
+def test_a_clone_with_two_replicas_gets_a_block_that_only_the_third_has_intact(tmp_path):
+    with cluster(tmp_path, "xfs", 3) as nodes:
+        alpha = nodes["alpha"]
+        ctl(alpha, "set", "db", "replicas=3")
+        wait_three(nodes, "db")
+        store_digests(nodes)
+        content = take(nodes)
+        for name in ("alpha", "beta"):
+            rot(nodes, nodes[name], 7 * MIB + 33 * BLOCK)
+        ctl(alpha, "clone", "db@then", "new", "--nodes=alpha,beta", "replicas=2")
+        assert_each_replica_has(nodes, "new", content)
 
 
 @slow

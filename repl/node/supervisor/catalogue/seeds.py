@@ -155,7 +155,7 @@ class Seeds:
             snapshot_id=entry.creation.source_id,
             backing=replica.backing,
             size_bytes=entry.size_bytes,
-            may_share=not keys.parsed(entry).preallocate,
+            may_share=self._may_share(entry),
         )
         until_s = time.monotonic() + SOURCE_WAIT_S
         while True:
@@ -172,6 +172,18 @@ class Seeds:
             seeding.percent = reply["percent"]
             self._on_change()
             await self._keep_current(entry, seeding)
+
+    def _may_share(self, entry: VolumeEntry) -> bool:
+        """Return whether the seed may be a reflink, which passes unnoticed damage on.
+
+        The clone must then be able to find and heal all damage that its source could.
+        """
+        settings = keys.parsed(entry)
+        source = self._config().volumes.get(entry.source_name)
+        origin = self._copy.view().catalogue.named(entry.source_name)
+        drops_digests = source is not None and source.digests and not settings.digests
+        drops_third = origin is not None and origin.has_three and not entry.has_three
+        return not (settings.preallocate or drops_digests or drops_third)
 
     async def _keep_current(self, entry: VolumeEntry, seeding: Seeding) -> None:
         """Renew the request, which would otherwise expire during a long copy."""
