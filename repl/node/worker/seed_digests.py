@@ -29,3 +29,14 @@ async def inherit_digests(
     finally:
         copy.end_watch()
     return await in_thread(copy.result, "copy the digests")
+
+
+def shows_all_damage(engine: DataPath, digests: InheritedDigests | None) -> bool:
+    """Return whether a seed's digests would show all the damage that those of its source do.
+
+    In a larger bitmap block, one block without a digest takes those of its neighbours away.
+    """
+    coverage = engine.volume.coverage
+    if digests is None:
+        return not coverage.is_on
+    return digests.uncovered.block_shift == coverage.uncovered.block_shift

@@ -24,7 +24,7 @@ from repl.disk.replica.snapshots.seeding import Source, WriteFailed
 from repl.disk.replica.stamp import BackingKind
 from repl.messages.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
-from repl.node.worker.seed_digests import inherit_digests
+from repl.node.worker.seed_digests import inherit_digests, shows_all_damage
 from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.system import extents
 from repl.system.background import in_thread
@@ -155,7 +155,9 @@ class Build:
             self._require_sound()
             # Without them, a reflink would pass damage on as good data.
             digests = await inherit_digests(self._engine, source.snapshot_id, new)
-            shared_bytes = await self._share(source, new.fileno())
+            shared_bytes = 0
+            if shows_all_damage(self._engine, digests):
+                shared_bytes = await self._share(source, new.fileno())
             await self._restore(source, new.fileno(), shared_bytes)
             await self._copy(source, new.fileno(), shared_bytes)
             self._require_sound()

@@ -41,11 +41,11 @@ EACH_KIND = pytest.mark.parametrize("kind", ["xfs", "btrfs", "ext4"])
 
 
 @contextlib.contextmanager
-def cluster(folder, kind, count=2, prepare=lambda _nodes: None):
+def cluster(folder, kind, count=2, prepare=lambda _nodes: None, disk_bytes=DISK_BYTES):
     """Yield nodes with disks of their own. `db` on alpha and beta has data, and holes behind it."""
     with contextlib.ExitStack() as stack:
         disks = [
-            stack.enter_context(OwnFilesystem.make(folder / f"disk{at}", DISK_BYTES, kind=kind))
+            stack.enter_context(OwnFilesystem.make(folder / f"disk{at}", disk_bytes, kind=kind))
             for at in range(count)
         ]
         nodes = stack.enter_context(Nodes.make(count, lease_s=2))
@@ -315,6 +315,25 @@ def test_a_clone_with_two_replicas_gets_a_block_that_only_the_third_has_intact(t
             rot(nodes, nodes[name], 7 * MIB + 33 * BLOCK)
         ctl(alpha, "clone", "db@then", "new", "--nodes=alpha,beta", "replicas=2")
         assert_each_replica_has(nodes, "new", content)
+
+
+@slow
+def test_a_clone_above_1_tib_gets_no_damage_whose_digest_its_larger_bits_drop(tmp_path):
+    def overcommit(nodes):
+        for node in nodes:
+            node.cluster = (*node.cluster, "overcommit = 100")
+            node.write_config()
+
+    with cluster(tmp_path, "xfs", prepare=overcommit, disk_bytes=16 * DISK_BYTES) as nodes:
+        alpha = nodes["alpha"]
+        store_digests(nodes)
+        content = take(nodes)
+        offset = 7 * MIB + 33 * BLOCK
+        steps.write(alpha, (offset - BLOCK, BLOCK), volume="db")
+        rot(nodes, alpha, offset)
+        ctl(alpha, "create", "new", "1025GiB", "--from=db@then")
+        with steps.connected(nodes[wait_healthy(alpha, "new")["primary"]], "new") as handle:
+            assert handle.pread(BLOCK, offset) == content[offset : offset + BLOCK]
 
 
 @slow
