@@ -13,11 +13,12 @@ does not depend on when the seed's data is copied.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.coverage import EXTENT_BYTES, ChangeWatch, Coverage, spans_in
-from repl.core.model.differences import BLOCK_BYTES
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.record import Bitmaps
 from repl.core.model.snapshot_index import Snapshot
 from repl.disk.replica.digests import DigestFile
@@ -32,6 +33,8 @@ class InheritedDigests:
     digests_id: int
     uncovered: Bitmap
     tabled: Bitmap
+    #: Whether a block may have lost its digest only because it shares a bit with an uncovered one.
+    drops_neighbours: bool = False
 
 
 class DigestCopy:
@@ -55,19 +58,20 @@ class DigestCopy:
         self._digests_id = 0
         #: What changes have touched, once the watch has ended and unless it was void.
         self._touched: Bitmap | None = None
+        self._drops_neighbours = False
 
     def copy(self, area: Area, source: DigestFile, target: DigestFile, digests_id: int) -> None:
         """Write the seed's digest file, with this new id. Blocks. Raises OSError."""
         maps = self._maps
-        self._mark(maps.tabled, self._source_tabled)
-        self._mark(maps.uncovered, self._source_uncovered)
+        for span in self._spans_of(self._source_tabled):
+            maps.tabled.mark(*span)
+        for span in self._spans_of(self._source_uncovered):
+            self._uncover(*span)
         self._uncover_edge()
         target.copy_tables(source, self._source_id, maps.tabled.runs(), digests_id)
         for first, count in reading.saved_runs(area, self._snapshot.id):
             offset = first * BLOCK_BYTES
-            maps.uncovered.mark(
-                offset, min(count * BLOCK_BYTES, self._snapshot.size_bytes - offset)
-            )
+            self._uncover(offset, min(count * BLOCK_BYTES, self._snapshot.size_bytes - offset))
         self._digests_id = digests_id
 
     def end_watch(self) -> None:
@@ -79,13 +83,24 @@ class DigestCopy:
         """Return the digests, or None if the copy is of no use. This may take long."""
         if self._touched is None or not self._digests_id:
             return None
-        self._mark(self._maps.uncovered, self._touched)
-        return InheritedDigests(self._digests_id, self._maps.uncovered, self._maps.tabled)
+        for span in self._spans_of(self._touched):
+            self._uncover(*span)
+        maps = self._maps
+        return InheritedDigests(
+            self._digests_id, maps.uncovered, maps.tabled, self._drops_neighbours
+        )
 
-    def _mark(self, target: Bitmap, source: Bitmap) -> None:
-        """Add the snapshot's part of a source's map. Their bits may cover different sizes."""
-        for offset, length in spans_in(source, 0, self._snapshot.size_bytes, True):
-            target.mark(offset, length)
+    def _spans_of(self, source: Bitmap) -> Iterable[Span]:
+        """Return the snapshot's part of a source's map, whose bits may differ from the seed's."""
+        return spans_in(source, 0, self._snapshot.size_bytes, True)
+
+    def _uncover(self, offset: int, length: int) -> None:
+        """Uncover a range, and record whether its bits reach further into the snapshot."""
+        uncovered, end = self._maps.uncovered, offset + length
+        unit_bytes = 1 << uncovered.block_shift
+        if offset % unit_bytes or (end % unit_bytes and end < self._snapshot.size_bytes):
+            self._drops_neighbours = True
+        uncovered.mark(offset, length)
 
     def _uncover_edge(self) -> None:
         """Uncover the rest of the snapshot's last extent. Later extents are covered as zeroes."""
@@ -94,4 +109,4 @@ class DigestCopy:
         start = end - end % BLOCK_BYTES
         stop = min(end + -end % EXTENT_BYTES, uncovered.size_bytes)
         if start < stop:
-            uncovered.mark(start, stop - start)
+            self._uncover(start, stop - start)

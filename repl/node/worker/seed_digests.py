@@ -32,11 +32,7 @@ async def inherit_digests(
 
 
 def shows_all_damage(engine: DataPath, digests: InheritedDigests | None) -> bool:
-    """Return whether a seed's digests would show all the damage that those of its source do.
-
-    In a larger bitmap block, one block without a digest takes those of its neighbours away.
-    """
-    coverage = engine.volume.coverage
+    """Return whether a seed's digests would show all the damage that those of its source do."""
     if digests is None:
-        return not coverage.is_on
-    return digests.uncovered.block_shift == coverage.uncovered.block_shift
+        return not engine.volume.coverage.is_on
+    return not digests.drops_neighbours

@@ -317,13 +317,52 @@ def test_a_clone_with_two_replicas_gets_a_block_that_only_the_third_has_intact(t
         assert_each_replica_has(nodes, "new", content)
 
 
+def overcommit(nodes):
+    for node in nodes:
+        node.cluster = (*node.cluster, "overcommit = 100")
+        node.write_config()
+
+
+def grow_past_1_tib(nodes):
+    """Grow `db`, and store the digests of its former range."""
+    ctl(nodes["alpha"], "resize", "db", "1025GiB")
+    for node in nodes:
+        node.wait_volume(lambda v: v["size_bytes"] == 1025 << 30, "has grown", "db")
+    ctl(nodes["alpha"], "verify", "db", f"--length={SIZE_BYTES + MIB}")
+    for node in nodes:
+        node.wait_volume(lambda v: not v["digests"]["uncovered_bytes"], "is covered", "db")
+
+
+@slow
+def test_a_clone_gets_no_damage_beside_a_block_saved_before_its_source_passed_1_tib(tmp_path):
+    with cluster(tmp_path, "xfs", prepare=overcommit, disk_bytes=32 * DISK_BYTES) as nodes:
+        alpha = nodes["alpha"]
+        content = take(nodes)
+        offset = 7 * MIB + 33 * BLOCK
+        steps.write(alpha, (offset - BLOCK, BLOCK), volume="db")
+        grow_past_1_tib(nodes)
+        rot(nodes, alpha, offset)
+        ctl(alpha, "create", "new", "1025GiB", "--from=db@then")
+        with steps.connected(nodes[wait_healthy(alpha, "new")["primary"]], "new") as handle:
+            assert handle.pread(BLOCK, offset) == content[offset : offset + BLOCK]
+
+
+@slow
+def test_a_clone_of_a_changed_volume_above_1_tib_takes_no_space(tmp_path):
+    with cluster(tmp_path, "xfs", prepare=overcommit, disk_bytes=32 * DISK_BYTES) as nodes:
+        alpha = nodes["alpha"]
+        grow_past_1_tib(nodes)
+        ctl(alpha, "snapshot", "create", "db", "then")
+        with steps.connected(alpha, "db") as handle:
+            handle.pwrite(b"x" * BLOCK, 7 * MIB)
+            handle.flush()
+        ctl(alpha, "clone", "db@then", "new")
+        for node in nodes:
+            assert node.volume("new")["usage"]["shared_bytes"] > DATA_BYTES / 2
+
+
 @slow
 def test_a_clone_above_1_tib_gets_no_damage_whose_digest_its_larger_bits_drop(tmp_path):
-    def overcommit(nodes):
-        for node in nodes:
-            node.cluster = (*node.cluster, "overcommit = 100")
-            node.write_config()
-
     with cluster(tmp_path, "xfs", prepare=overcommit, disk_bytes=16 * DISK_BYTES) as nodes:
         alpha = nodes["alpha"]
         store_digests(nodes)
