@@ -28,7 +28,7 @@ from repl.core.verify.state import VerifyState
 from repl.core.verify.suspicion import Conclusion
 from repl.core.verify.urgent import Urgent
 
-#: A read that still meets a mismatch after so many checks is treated as if no peer could be asked.
+#: A read that still meets a mismatch after so many checks fails, unless `heal` has no peer.
 ATTEMPTS_MAX: Final = 3
 #: So many blocks, and so many reads, are remembered.
 REMEMBERED_MAX: Final = 4096
@@ -178,8 +178,11 @@ class CheckedReads:
         }
         if not doubted:
             return Answer.SERVE
-        if past.attempts == ATTEMPTS_MAX or doubted.items() <= past.unhealed.items():
+        is_unhealed = doubted.items() <= past.unhealed.items()
+        if past.attempts == ATTEMPTS_MAX or is_unhealed:
             self._remember(doubted, {})
+            if self._urgent.supplier_ids and not is_unhealed:
+                return Answer.FAIL  # no check has shown that the replicas in sync lack the block
             return Answer.FAIL if self._state.read_check is ReadCheck.STRICT else Answer.SERVE
         _add(self._reads, {read: past})
         self._check_for(past, self._pieces_around(doubted), again)

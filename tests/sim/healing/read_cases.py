@@ -378,6 +378,14 @@ def heal_serves_a_mismatch_without_a_peer(pair: Pair) -> None:
 @case
 def strict_fails_a_mismatch_that_no_check_resolves(pair: Pair) -> None:
     check_reads(pair.primary, ReadCheck.STRICT)
+    pair.lose_secondary()
+    pair.checker.plant(pair.primary, AT, 1)
+    with mock.patch.object(checked_reads, "ATTEMPTS_MAX", 0):
+        expect(read(pair.scenario) is Answer.FAIL, Rule.READ_DAMAGE, "it does not fail")
+
+
+@case
+def heal_fails_a_mismatch_that_no_check_resolves_beside_a_peer(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
     with mock.patch.object(checked_reads, "ATTEMPTS_MAX", 0):
         expect(read(pair.scenario) is Answer.FAIL, Rule.READ_DAMAGE, "it does not fail")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from repl.core.model.read_check import Answer, Mismatches, ReadCheck
 from repl.core.model.verify_jobs import Fetched
+from repl.core.verify import checked_reads as rules
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.healing.disk import Flaw, block_of
 from tests.sim.violation import Rule, Violation
@@ -34,6 +36,7 @@ class ReadWork:
         self._misread: set[Op] = set()
         #: The answer to each read that has met a mismatch.
         self.answers: dict[Op, Answer] = {}
+        self._mismatched: Counter[Op] = Counter()
 
     def defers(self, op: Op) -> bool:
         """Return whether a read waits for writes. The core then gets it again."""
@@ -88,11 +91,12 @@ class ReadWork:
                 op, mismatches, lambda: node.later(0.0, lambda: self._again(op))
             )
             self.answers[op] = answer
+            self._mismatched[op] += 1
             self._checker.reached[f"mismatch: {answer.name.lower()}"] += 1
         if answer is not Answer.WAIT and misread_block in mismatches:
             if not self._checker.may_be_damaged(node, misread_block):
                 raise Violation(Rule.ACCUSED, f"{op} is decided by one misread of {node.name}")
-        elif answer is Answer.FAIL and self.mode is not ReadCheck.STRICT:
+        elif answer is Answer.FAIL and not self._may_fail(op):
             raise Violation(Rule.ACCUSED, f"{op} fails for a mismatch that only {node.name} sees")
         elif answer is Answer.SERVE:
             self._check_served(op, fetched)
@@ -103,6 +107,12 @@ class ReadWork:
         served = self._node.core.verification.checked_reads._served
         is_heal = self.mode is ReadCheck.HEAL
         return [place for place in listed if is_heal and block_of(place) in served]
+
+    def _may_fail(self, op: Op) -> bool:
+        """`heal` fails a mismatch only after its last attempt, and beside a replica in sync."""
+        has_supplier = bool(self._node.core.verification.urgent.supplier_ids)
+        is_exhausted = self._mismatched[op] > rules.ATTEMPTS_MAX
+        return self.mode is ReadCheck.STRICT or (is_exhausted and has_supplier)
 
     def _again(self, op: Op) -> None:
         if op in self._node.client_port._in_flight:

@@ -116,10 +116,12 @@ class ClientReader:
                 return
             if self._checks.defers(request):
                 return
-            if not self._is_direct:
-                self._read(request, answered)
-            else:
+            if self._is_direct:
                 self._read_later(request)
+            elif self._checks.distrusts_cache(request):
+                self._read_uncached(request, self._on_ended)
+            else:
+                self._read(request, answered)
         elif isinstance(request, StatusRequest):
             statuses = self._status.answer(request, self._reply_status)
             if statuses is not None:
@@ -159,8 +161,11 @@ class ClientReader:
                 connection.send_replies()
             elif not self._checks.defers(request):
                 patch = partial(self._patch, fetched.patches)
-                context = request, None, None, self._checks.cover_of(request)
-                self._disk.read(offset, length, bytearray(length), patch, context)
+                if self._checks.distrusts_cache(request):
+                    self._read_uncached(request, patch)
+                else:
+                    context = request, None, None, self._checks.cover_of(request)
+                    self._disk.read(offset, length, bytearray(length), patch, context)
 
         return self._volume.verification.fetch_damaged(offset, length, on_fetched)
 
@@ -310,6 +315,12 @@ class ClientReader:
         into = None if hold is None else hold.view[:length]
         context = request, None, hold, self._checks.cover_of(request)
         self._disk.read(request.offset, length, into, self._on_ended, context)
+
+    def _read_uncached(self, request: Request, done: Callable[[Io], None]) -> None:
+        span = request.offset, request.length
+        context = request, None, None, self._checks.cover_of(request)
+        work = partial(self._checks.read_uncached, *span)
+        self._disk.call(*span, work, done, context, changes=False)
 
     def send_ended(self, paused: bool) -> None:
         """Send the data of the reads that the disk has ended. Call it inside their turn.

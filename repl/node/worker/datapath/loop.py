@@ -310,8 +310,9 @@ class DataPath:
         self.lane.close()
         self.disk.close()
         self._reader.close()
+        self.verify_host.end_patience()
+        self._threads.close()  # a client's read may be using the host's descriptor
         self.verify_host.close()
-        self._threads.close()
 
     @property
     def closed(self) -> bool:

@@ -15,9 +15,11 @@ from nbdserver.requests import Request
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.read_check import Answer
+from repl.core.verify.checked_reads import REMEMBERED_MAX
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import Expected
+from repl.disk.replica.uncached import READ_BYTES_MAX
 from repl.node.worker.datapath.verify_jobs import JobHost
 
 #: Linux drops only whole folios from the page cache.
@@ -41,6 +43,8 @@ class ReadChecks:
         self._threads = threads
         self._host = host
         self._run_turn = run_turn
+        #: The reads whose next attempt bypasses the page cache, oldest first.
+        self._distrusting: dict[Request, None] = {}
 
     def defers(self, request: Request) -> bool:
         """Return whether a read must wait for writes. The core then gets the request again."""
@@ -52,6 +56,20 @@ class ReadChecks:
     def cover_of(self, request: Request) -> Cover | None:
         """Describe the blocks of a read that are to be compared. None if there are none."""
         return self._verification.cover_of_read(request.offset, request.length)
+
+    def distrusts_cache(self, request: Request) -> bool:
+        """Return whether a read has met a mismatch, and so needs `read_uncached`."""
+        return request in self._distrusting
+
+    def read_uncached(self, offset: int, length: int) -> bytearray:
+        """Return what the disk has in a range. Blocks. Raises OSError."""
+        start, end = offset - offset % BLOCK_BYTES, offset + length
+        stop = min(end + -end % BLOCK_BYTES, self._backing.size_bytes)
+        data = bytearray()
+        for at in range(start, stop, READ_BYTES_MAX):
+            data += self._host.read(at, min(READ_BYTES_MAX, stop - at))
+        del data[end - start :], data[: offset - start]
+        return data
 
     def expected_now(self, cover: Cover) -> Expected | None:
         """Return the digests, unless that would wait for the disk."""
@@ -68,6 +86,8 @@ class ReadChecks:
 
     def count(self, request: Request, checked_blocks: int = 0) -> None:
         """Count a read that is served. `checked_blocks` is a mask."""
+        if self._distrusting:
+            self._distrusting.pop(request, None)
         checked_bytes = min(request.length, checked_blocks.bit_count() * BLOCK_BYTES)
         self._verification.count_read(request.length, checked_bytes)
 
@@ -90,6 +110,11 @@ class ReadChecks:
 
     def _again(self, request: Request) -> None:
         # The check has read the disk. If only the page cache is wrong, so must the next attempt.
+        # Linux keeps a folio that is dirty or in use, so dropping the pages is not enough.
+        if self._backing.direct is None:
+            self._distrusting[request] = None
+            if len(self._distrusting) > REMEMBERED_MAX:
+                del self._distrusting[next(iter(self._distrusting))]
         before_bytes = request.offset % FOLIO_BYTES_MAX
         after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
         self._threads.run(

@@ -90,9 +90,13 @@ class VerifyHost:
         if self._reader is not None:
             self._reader.release_memory()
 
-    def close(self) -> None:
-        """Wait for the threads, and close the descriptor."""
+    def end_patience(self) -> None:
+        """Let the reads fail that wait for a shortage to end."""
         self._patience.is_over = True
+
+    def close(self) -> None:
+        """Wait for the threads, and close the descriptor. No other thread may be in `read`."""
+        self.end_patience()
         for threads in (self._read_threads, self._file_thread):
             if threads is not None:
                 threads.close()
