@@ -2,11 +2,12 @@
 
 import mmap
 import os
+import shutil
 
 import pytest
 
 from tests.e2e.verify.test_checked_reads import forget_cached, set_read_check
-from tests.e2e.verify.test_damage import BLOCK, DATA, block_at, read, start_covered
+from tests.e2e.verify.test_damage import BLOCK, DATA, block_at, block_of, read, start_covered
 from tests.e2e.verify.test_verify import UNSAMPLED
 from tests.support.daemon import MIB
 from tests.support.own_filesystem import OwnFilesystem
@@ -28,16 +29,31 @@ def misread_into_cache(image, backing):
     return pages
 
 
-@pytest.mark.parametrize("mode", ["heal", "strict"])
-def test_a_read_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch, mode):
+def start_and_misread(pair, monkeypatch, mode="heal"):
     monkeypatch.setenv("REPL_TEST_CACHE", "writeback")
-    alpha, image = small_pair.alpha, small_pair.folder / "image"
-    disk = OwnFilesystem.make(small_pair.folder / "disk", 64 * MIB, image)
-    alpha.disk_folder = small_pair.mounts.enter_context(disk).mount
-    set_read_check(small_pair, mode)
-    start_covered(small_pair)
+    alpha, image = pair.alpha, pair.folder / "image"
+    disk = OwnFilesystem.make(pair.folder / "disk", 64 * MIB, image)
+    alpha.disk_folder = pair.mounts.enter_context(disk).mount
+    set_read_check(pair, mode)
+    start_covered(pair)
     with alpha.backing().open("rb") as file:
         os.fsync(file.fileno())
-    with misread_into_cache(image, alpha.backing()):
-        assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
-        assert read(alpha, 512, len(DATA) - 1024) == DATA[512:-512]
+    return misread_into_cache(image, alpha.backing())
+
+
+@pytest.mark.parametrize("mode", ["heal", "strict"])
+def test_a_read_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch, mode):
+    with start_and_misread(small_pair, monkeypatch, mode):
+        assert read(small_pair.alpha, UNSAMPLED) == block_at(UNSAMPLED)
+        assert read(small_pair.alpha, 512, len(DATA) - 1024) == DATA[512:-512]
+
+
+def test_a_resync_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):
+    beta = small_pair.beta
+    with start_and_misread(small_pair, monkeypatch):
+        beta.stop()
+        shutil.rmtree(beta.state_dir)
+        beta.backing().unlink()
+        beta.start()
+        small_pair.wait_in_sync()
+    assert block_of(beta, UNSAMPLED) == block_at(UNSAMPLED)

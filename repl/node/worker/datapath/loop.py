@@ -128,7 +128,9 @@ class DataPath:
         syncer = Syncer(volume, turns, disk, applier, self.latency)
         committer = Committer(volume, turns, files, threads.commit, disk, connections, on_fatal)
         undo = UndoVersions(files, threads.commit, cached)
-        resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
+        resync_reader = ResyncReader(
+            volume, backing, disk, failed, self.verify_host.expected, checks.read_uncached
+        )
         self._resync_reader = resync_reader
         verified = volume.verification.job_done
         verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)

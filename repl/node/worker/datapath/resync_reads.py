@@ -70,8 +70,10 @@ class ResyncReader:
         disk: DiskQueue,
         failed: Callable[[str], None],
         expected: Callable[[Cover], Expected],
+        read_uncached: Callable[[int, int], bytearray] | None = None,
     ) -> None:
         self._expected = expected
+        self._read_uncached = read_uncached
         self._volume = volume
         self._backing = backing
         self._disk = disk
@@ -199,6 +201,8 @@ class ResyncReader:
         unreadable = self._read_into(buffer, offset, is_listed)
         self._backing.refuse_if_cut_short()
         damaged = self._expected(cover).damaged(buffer) if cover and cover.may_accuse else []
+        if cover and damaged and not unreadable and (on_disk := self._past_cache(offset, length)):
+            buffer, damaged = on_disk, self._expected(cover).damaged(on_disk)
         if damaged := spans_of(offset, length, mask_of(offset, damaged + unreadable)):
             # The check that follows reads the disk. If only the cache is wrong, so does the retry.
             os.posix_fadvise(self._backing.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
@@ -206,6 +210,17 @@ class ResyncReader:
         if block_bytes:
             return _Found(0, digests=digests_of(buffer, block_bytes))
         return _Found(0, buffer, data=data)
+
+    def _past_cache(self, offset: int, length: int) -> bytearray | None:
+        """Read a chunk again, because a wrong page that is dirty or in use cannot be dropped."""
+        if self._read_uncached is None or self._backing.direct is not None:
+            return None
+        try:
+            return self._read_uncached(offset, length)
+        except OSError as error:
+            if not is_bad_sector(error):
+                raise
+            return None
 
     def _read_into(self, buffer: bytearray, offset: int, is_listed: bool) -> list[Span]:
         """Fill the buffer. With `is_listed`, return the bad blocks instead of raising OSError."""
