@@ -66,7 +66,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _bug(
         "inherit-the-digest-of-an-uncovered-block",
         "an_uncovered_block_inherits_no_digest",
-        Edit("DigestCopy.copy", "self._mark(maps.uncovered, self._source_uncovered)", "pass"),
+        Edit("DigestCopy.copy", "self._uncover(*span)", "pass"),
         Rule.STALE_DIGEST,
     ),
     _bug(
@@ -78,7 +78,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _backed_up(
         "inherit-the-digest-of-a-block-that-changes",
         "test_a_block_that_changes_unsaved_during_the_copy_inherits_no_digest",
-        Edit("DigestCopy.result", "self._mark(self._maps.uncovered, self._touched)", "pass"),
+        Edit("DigestCopy.result", "self._uncover(*span)", "pass"),
     ),
     _backed_up(
         "inherit-a-damaged-table",
