@@ -23,7 +23,7 @@ class SlowHealer:
     def judge(self, span: Span) -> Verdict:
         return Verdict.HEAL_FIRST if span[1] == SECTOR_BYTES else Verdict.PROCEED
 
-    def heal(self, span: Span, then: Callable[[Verdict], None]) -> None:
+    def heal(self, span: Span, then: Callable[[Verdict], None], *, is_trim: bool) -> None:
         self.running.append(then)
 
     def finish(self, verdict: Verdict) -> None:

@@ -15,13 +15,14 @@ from nbdserver.requests import Request
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.read_check import Answer
-from repl.core.verify.checked_reads import REMEMBERED_MAX
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import Expected
 from repl.disk.replica.uncached import READ_BYTES_MAX
 from repl.node.worker.datapath.verify_jobs import JobHost
 
+#: So many reads are remembered, because one whose client has left is never counted.
+DISTRUSTING_MAX: Final = 4096
 #: Linux drops only whole folios from the page cache.
 FOLIO_BYTES_MAX: Final = 2 << 20
 
@@ -113,7 +114,7 @@ class ReadChecks:
         # Linux keeps a folio that is dirty or in use, so dropping the pages is not enough.
         if self._backing.direct is None:
             self._distrusting[request] = None
-            if len(self._distrusting) > REMEMBERED_MAX:
+            if len(self._distrusting) > DISTRUSTING_MAX:
                 del self._distrusting[next(iter(self._distrusting))]
         before_bytes = request.offset % FOLIO_BYTES_MAX
         after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
