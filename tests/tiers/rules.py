@@ -8,7 +8,7 @@ from collections import Counter
 
 QUICK, CI, ALL, RELEASE = TIERS = ("quick", "ci", "all", "release")
 #: A test that takes this long leaves `make test`.
-QUICK_S = 0.5
+QUICK_S = 0.3
 #: What a test without a recorded duration is expected to take.
 UNRECORDED_S = {QUICK: 0.05, CI: 0.5, ALL: 10.0, RELEASE: 60.0}
 
