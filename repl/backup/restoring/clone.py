@@ -25,7 +25,7 @@ from repl.backup.taking.snapshot import listed_damage
 from repl.messages.errors import Refused
 from repl.system.images import filled
 
-#: Damage is replaced in such units, because a write must cover all that shares a bit of the bitmap.
+#: The job rewrites chunks of this size, because a write must cover a whole block of the bitmap.
 REPLACED_BYTES: Final = 128 << 10
 
 
@@ -71,8 +71,8 @@ def _require_usable(client: Client, what: str, source: str, snapshot_id: str) ->
         raise suspect_refusal(what, source, found["name"], listing["node"])
 
 
-def _damaged_units(target: Target) -> Iterator[tuple[int, int]]:
-    """Yield the offset and the length of each unit that has listed damage."""
+def _damaged_chunks(target: Target) -> Iterator[tuple[int, int]]:
+    """Yield the offset and the length of each chunk in which the volume lists damage."""
     size_bytes = target.client.volume(target.volume)["size_bytes"]
     starts: set[int] = set()
     for each in listed_damage(target.client, target.volume):
@@ -85,7 +85,7 @@ def _damaged_units(target: Target) -> Iterator[tuple[int, int]]:
 
 def _replace_damage(target: Target, image: ExportImage, writer: Writer) -> None:
     """Write the zeroes too, because damage may have taken the place of a hole."""
-    for offset, length in _damaged_units(target):
+    for offset, length in _damaged_chunks(target):
         held_bytes = min(length, image.size_bytes - offset)
         data = image.read(offset, held_bytes) if held_bytes > 0 else b""
         writer.send(offset, length, memoryview(data.ljust(length, b"\0")))
