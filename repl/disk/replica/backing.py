@@ -384,25 +384,34 @@ class Backing:
 
     def _read_from_disk(self, offset: int, length: int) -> None:
         """Read a synced range directly from the disk. The page cache would hide a bad sector."""
-        start, end = offset - offset % mmap.PAGESIZE, offset + length
+        try:
+            for at in range(offset, offset + length, PIECE_BYTES):
+                self.read_uncached(at, min(PIECE_BYTES, offset + length - at))
+        except OSError as error:
+            if is_shortage(error):
+                raise
+            text = f"{self.path} cannot be read at {offset} even after a write: {error.strerror}"
+            raise DataGone(errno.EIO, text) from error
+
+    def read_uncached(self, offset: int, length: int) -> bytes:
+        """Return what the disk has in a range, or less at the backing's end. Raises OSError.
+
+        The data may be stale after a writeback error, so only a digest can vouch for it.
+        """
+        before_bytes = offset % mmap.PAGESIZE
+        start, size = offset - before_bytes, before_bytes + length
+        size += -size % mmap.PAGESIZE
         try:
             fd = os.open(f"/proc/self/fd/{self._fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
         except OSError as error:
             if lacks_resources(error):
                 raise
             fd = os.dup(self._fd)  # no direct I/O on this filesystem
-            os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
+            os.posix_fadvise(fd, start, size, os.POSIX_FADV_DONTNEED)
         try:
-            with mmap.mmap(-1, PIECE_BYTES) as aligned, memoryview(aligned) as view:
-                for at in range(start, end, PIECE_BYTES):
-                    pages = -(-min(PIECE_BYTES, end - at) // mmap.PAGESIZE)
-                    with view[: pages * mmap.PAGESIZE] as part:
-                        os.preadv(fd, [part], at)
-        except OSError as error:
-            if is_shortage(error):
-                raise
-            text = f"{self.path} cannot be read at {offset} even after a write: {error.strerror}"
-            raise DataGone(errno.EIO, text) from error
+            with mmap.mmap(-1, size) as aligned:
+                got = os.preadv(fd, [aligned], start)
+                return aligned[before_bytes : min(got, before_bytes + length)]
         finally:
             os.close(fd)
 
@@ -643,6 +652,9 @@ class UnchangedBlocks:
 
     def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
         self._backing.preadv_unchanged(buffers, offset)
+
+    def read_uncached(self, offset: int, length: int) -> bytes:
+        return self._backing.read_uncached(offset, length)
 
     def end_reads(self) -> None:
         if self._backing.was_truncated():

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby, islice
@@ -143,14 +142,7 @@ class SnapshotExport:
         )
         covers = engine.volume.coverage.covers_of_unsaved(start, end - start)
         checker = Checker(engine.verify_host.expected, covers, patches or ())
-
-        def read() -> bytearray:
-            if patches is not None:
-                # Only the cache may be wrong.
-                os.posix_fadvise(
-                    engine.files.backing.fileno(), start, end - start, os.POSIX_FADV_DONTNEED
-                )
-            return reading.read_around(self._area, self.snapshot.id, offset, length, checker)
+        read = partial(reading.read_around, self._area, self.snapshot.id, offset, length, checker)
 
         def done(result: bytearray | None, error: Exception | None) -> None:
             if isinstance(error, Contradicted) and patches is None:

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_checked_reads import forget_cached, set_read_check
 from tests.e2e.verify.test_damage import BLOCK, DATA, block_at, block_of, read, start_covered
 from tests.e2e.verify.test_verify import UNSAMPLED
@@ -57,3 +58,19 @@ def test_a_resync_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monk
         beta.start()
         small_pair.wait_in_sync()
     assert block_of(beta, UNSAMPLED) == block_at(UNSAMPLED)
+
+
+def test_a_snapshot_reads_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):
+    with start_and_misread(small_pair, monkeypatch):
+        small_pair.beta.stop()
+        steps.create(small_pair.alpha, "old")
+        assert steps.read(small_pair.alpha, "r0@old")[: len(DATA)] == DATA
+
+
+def test_a_snapshot_saves_the_disks_block_and_not_a_wrong_page(small_pair, monkeypatch):
+    alpha = small_pair.alpha
+    with start_and_misread(small_pair, monkeypatch):
+        small_pair.beta.stop()
+        steps.create(alpha, "old")
+        steps.write(alpha, (UNSAMPLED, BLOCK))
+    assert steps.read(alpha, "r0@old")[: len(DATA)] == DATA

@@ -46,6 +46,11 @@ class Backing:
             self._node.world.snapshots.unreadable.add(self._node.name)
             raise
 
+    def read_uncached(self, offset: int, length: int) -> bytes:
+        data = bytearray(min(length, self.size_bytes - offset))
+        self.preadv([data], offset)
+        return bytes(data)
+
     def end_reads(self) -> None:
         """Nothing truncates a simulated disk."""
 

@@ -34,7 +34,7 @@ from repl.disk.delta.files import Folder
 from repl.disk.delta.format import BLOCK_BYTES, Damaged, Saved
 from repl.disk.replica.backing import BAD_SECTOR, is_no_space
 from repl.disk.replica.snapshots import records, transfer
-from repl.disk.replica.snapshots.checking import Checker, blocks_of
+from repl.disk.replica.snapshots.checking import Checker, blocks_of, correct_misreads
 from repl.disk.replica.snapshots.patience import Patience, PatientFolder, describe
 from repl.disk.replica.snapshots.place import AreaDirectory
 
@@ -64,6 +64,7 @@ class Image(Protocol):
     @property
     def size_bytes(self) -> int: ...
     def preadv(self, buffers: list[bytearray | memoryview], offset: int) -> None: ...
+    def read_uncached(self, offset: int, length: int) -> bytes: ...
     def end_reads(self) -> None: ...
     def next_data(self, offset: int) -> tuple[int, int] | None: ...
 
@@ -492,10 +493,25 @@ class Area:
             for offset, length in unread
         ]
         bad = blocks_of(unreadable)
-        for first, data in pieces if checker is not None else ():
-            assert checker is not None
-            bad |= blocks_of(checker.damaged(first * BLOCK_BYTES, data))
-        return pieces, bad
+        if checker is None:
+            return pieces, bad
+        examined: list[Piece] = []
+        for first, data in pieces:
+            offset = first * BLOCK_BYTES
+            if wrong := blocks_of(checker.damaged(offset, data)) - bad:
+                data = bytearray(data)
+                bad |= correct_misreads(self.read_again, checker, offset, data, wrong)
+            examined.append((first, data))
+        return examined, bad
+
+    def read_again(self, offset: int, length: int) -> bytes:
+        """Return what the disk has in a range, or nothing after an error. In any thread."""
+        try:
+            return self.patience.insist(self._unchanged.read_uncached, offset, length)
+        except OSError:
+            if self.is_void:
+                raise
+            return b""
 
     def _note_spoiled(self, live: Delta, blocks: list[int]) -> None:
         """Record the snapshots that read one of these blocks from the live delta."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from itertools import groupby
 from typing import Protocol
 
 from nbdserver.linux.transfers import Buffer
@@ -98,6 +99,35 @@ class Checker:
                     part = replace(cover, offset=start, length=end - start, covered=covered)
                     spans += self._expected(part).damaged(view[start - offset : end - offset])
         return spans
+
+
+def correct_misreads(
+    read_again: Callable[[int, int], bytes],
+    checker: Checker,
+    offset: int,
+    data: bytearray,
+    wrong: set[int],
+) -> set[int]:
+    """Replace the `wrong` blocks of `data` that match their digests in a second read.
+
+    A disk may misread a block once, and the page cache may keep that. Returns the other blocks.
+    """
+    damaged: set[int] = set()
+    for _distance, run in groupby(enumerate(sorted(wrong)), lambda each: each[1] - each[0]):
+        blocks = [block for _index, block in run]
+        start = blocks[0] * BLOCK_BYTES
+        again = read_again(start, len(blocks) * BLOCK_BYTES)
+        again += bytes(-len(again) % BLOCK_BYTES)
+        refuted = blocks_of(checker.damaged(start, again)) if again else set()
+        for block in blocks:
+            at = block * BLOCK_BYTES
+            content = again[at - start : at - start + BLOCK_BYTES]
+            place = slice(at - offset, at - offset + BLOCK_BYTES)
+            if content and content != data[place] and block not in refuted:
+                data[place] = content
+            else:
+                damaged.add(block)
+    return damaged
 
 
 def blocks_of(spans: Iterable[Span]) -> set[int]:

@@ -22,7 +22,7 @@ from repl.disk.delta.delta import Delta
 from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Spoiled
 from repl.disk.replica.snapshots import records, transfer
 from repl.disk.replica.snapshots.area import Area, AreaView, read_readable
-from repl.disk.replica.snapshots.checking import Checker, Contradicted, blocks_of
+from repl.disk.replica.snapshots.checking import Checker, Contradicted, blocks_of, correct_misreads
 from repl.disk.replica.uncached import digest_of
 
 #: One step of a rollback reads about this much, and zeroes at most that much behind the snapshot.
@@ -67,7 +67,8 @@ def read(
         )
         if checker is not None:
             checker.patch(start, blocks)
-            wrong.update(blocks_of(checker.damaged(start, blocks)))
+            mismatches = blocks_of(checker.damaged(start, blocks)) - unread
+            wrong.update(correct_misreads(area.read_again, checker, start, blocks, mismatches))
         return blocks
 
     while True:

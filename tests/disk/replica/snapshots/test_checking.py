@@ -56,6 +56,15 @@ def test_a_shared_block_is_read_only_with_a_patch_that_matches(offset):
     assert mended == good.read(0, SIZE_BYTES)
 
 
+@pytest.mark.parametrize("offset", [AT, SIZE_BYTES - SIZE_BYTES % BLOCK_BYTES])
+def test_a_misread_block_is_saved_as_the_disk_has_it(offset):
+    node = Node()
+    good = node.contents[node.cut()]
+    node.area.save([(offset // BLOCK_BYTES, b"misread".ljust(AT))], checker_of(good))
+    node.backing.write(offset, b"new")
+    assert reading.read(node.area, 1, 0, SIZE_BYTES) == good.read(0, SIZE_BYTES)
+
+
 def test_a_write_during_a_read_is_no_damage(monkeypatch):
     node = Node()
     good, preadv = node.contents[node.cut()], node.backing.preadv
