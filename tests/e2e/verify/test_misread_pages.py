@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.snapshots import steps
 from tests.e2e.verify.test_checked_reads import forget_cached, set_read_check
-from tests.e2e.verify.test_damage import BLOCK, DATA, block_at, block_of, read, start_covered
+from tests.e2e.verify.test_damage import BLOCK, DATA, block_at, block_of, read, start_covered, write
 from tests.e2e.verify.test_verify import UNSAMPLED
 from tests.support.daemon import MIB
 from tests.support.own_filesystem import OwnFilesystem
@@ -47,6 +47,15 @@ def test_a_read_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkey
     with start_and_misread(small_pair, monkeypatch, mode):
         assert read(small_pair.alpha, UNSAMPLED) == block_at(UNSAMPLED)
         assert read(small_pair.alpha, 512, len(DATA) - 1024) == DATA[512:-512]
+
+
+def test_a_partial_write_keeps_nothing_of_a_wrong_page_that_a_read_has_met(small_pair, monkeypatch):
+    alpha, good = small_pair.alpha, block_at(UNSAMPLED)
+    with start_and_misread(small_pair, monkeypatch):
+        assert read(alpha, UNSAMPLED) == good
+        write(alpha, UNSAMPLED + BLOCK - 3, b"new")
+    assert read(alpha, UNSAMPLED) == good[:-3] + b"new"
+    small_pair.assert_copies_equal()
 
 
 def test_a_resync_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):

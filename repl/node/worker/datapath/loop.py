@@ -121,7 +121,7 @@ class DataPath:
         self.verify_host = VerifyHost(loop, volume, files, turns.run_turn)
         applier = Applier(volume, backing, disk, cached, failed, self.verify_host.expected)
         writer = ClientWriter(volume, backing, disk, cached, threads.zero, failed)
-        checks = ReadChecks(volume, backing, threads.disk, self.verify_host, turns.run_turn)
+        checks = ReadChecks(volume, backing, disk, threads.disk, self.verify_host, turns.run_turn)
         self._reader = ClientReader(
             volume, backing, disk, threads.disk, checks, failed, turns.run_turn
         )

@@ -9,15 +9,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from nbdserver.linux.transfers import Buffer
 from nbdserver.requests import Request
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import BLOCK_BYTES
-from repl.core.model.read_check import Answer
+from repl.core.model.read_check import Answer, Mismatches
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing
-from repl.disk.replica.digests import Expected
+from repl.disk.replica.digests import Expected, stored_digests_of
 from repl.disk.replica.uncached import READ_BYTES_MAX
 from repl.node.worker.datapath.verify_jobs import JobHost
 
@@ -34,6 +35,7 @@ class ReadChecks:
         self,
         volume: Volume,
         backing: Backing,
+        disk: DiskQueue,
         threads: IoThreads,
         host: JobHost,
         run_turn: Callable[[Callable[[], None]], None],
@@ -41,6 +43,7 @@ class ReadChecks:
         self._volume = volume
         self._verification = volume.verification
         self._backing = backing
+        self._disk = disk
         self._threads = threads
         self._host = host
         self._run_turn = run_turn
@@ -98,9 +101,8 @@ class ReadChecks:
         mismatches = expected.mismatches(memoryview(data)[start : start + expected.length])
         answer = Answer.SERVE
         if mismatches:
-            answer = self._verification.judge_read(
-                request, mismatches, partial(self._again, request)
-            )
+            again = partial(self._again, request, expected, mismatches)
+            answer = self._verification.judge_read(request, mismatches, again)
         if answer is Answer.SERVE:
             self.count(request, expected.valid)
         return answer
@@ -109,13 +111,16 @@ class ReadChecks:
         if request.connection is not None:
             self._volume.client_read(request)
 
-    def _again(self, request: Request) -> None:
+    def _again(self, request: Request, expected: Expected, mismatches: Mismatches) -> None:
         # The check has read the disk. If only the page cache is wrong, so must the next attempt.
         # Linux keeps a folio that is dirty or in use, so dropping the pages is not enough.
         if self._backing.direct is None:
             self._distrusting[request] = None
             if len(self._distrusting) > DISTRUSTING_MAX:
                 del self._distrusting[next(iter(self._distrusting))]
+            # Queued at once, so that it precedes the writes that have waited for the check.
+            work = partial(self._correct_cache, expected, mismatches)
+            self._disk.call(expected.offset, expected.length, work, _ignore, None, changes=True)
         before_bytes = request.offset % FOLIO_BYTES_MAX
         after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
         self._threads.run(
@@ -124,3 +129,23 @@ class ReadChecks:
             before_bytes + request.length + after_bytes,
             done=lambda _result, _error: self._run_turn(partial(self._resubmit, request)),
         )
+
+    def _correct_cache(self, expected: Expected, mismatches: Mismatches) -> None:
+        """Overwrite each misread block that is still cached with the disk's intact one. Blocks.
+
+        A write to a part of that block would otherwise take the wrong rest to the disk.
+        """
+        on_disk = self.read_uncached(expected.offset, expected.length)
+        for offset in sorted(mismatches.keys() - expected.mismatches(on_disk).keys()):
+            start = offset - expected.offset
+            block = on_disk[start : start + BLOCK_BYTES]
+            cached = bytearray(len(block))
+            is_cached = self._backing.preadv_cached(cached, offset)
+            # Any other content is that of a heal or a later write.
+            if is_cached and stored_digests_of(cached) == mismatches[offset]:
+                self._backing.rewrite(block, offset)
+
+
+def _ignore(io: Io) -> None:
+    """Drop the result of a correction. A full or failing disk is left to the next request."""
+    assert io.error is None or isinstance(io.error, OSError | MemoryError), io.error
