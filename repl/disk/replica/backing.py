@@ -52,6 +52,8 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 BAD_SECTOR = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ})
 #: A range is read back from the disk in pieces of this size.
 PIECE_BYTES = 1 << 20
+#: The largest unit of the page cache.
+FOLIO_BYTES_MAX = 2 << 20
 #: The most buffers that one system call accepts (IOV_MAX on Linux).
 BUFFERS_MAX = 1024
 #: How long `open` waits for flock(2). udev holds it while it probes a disk, which it does each
@@ -396,7 +398,8 @@ class Backing:
     def read_uncached(self, offset: int, length: int) -> bytes:
         """Return what the disk has in a range, or less at the backing's end. Raises OSError.
 
-        The data may be stale after a writeback error, so only a digest can vouch for it.
+        The data may be stale after a writeback error, so only a digest can vouch for it. The cached
+        pages are dropped, so that no write to a part of a misread one takes the rest to the disk.
         """
         before_bytes = offset % mmap.PAGESIZE
         start, size = offset - before_bytes, before_bytes + length
@@ -407,13 +410,14 @@ class Backing:
             if lacks_resources(error):
                 raise
             fd = os.dup(self._fd)  # no direct I/O on this filesystem
-            os.posix_fadvise(fd, start, size, os.POSIX_FADV_DONTNEED)
+            self.forget_folios(start, size)
         try:
             with mmap.mmap(-1, size) as aligned:
                 got = os.preadv(fd, [aligned], start)
                 return aligned[before_bytes : min(got, before_bytes + length)]
         finally:
             os.close(fd)
+            self.forget_folios(start, size)  # the read has made dirty pages clean
 
     def forget_cached(self, offset: int = 0, length: int = 0) -> None:
         """Drop clean pages from the cache, so that later reads go to the disk. By default all.
@@ -423,6 +427,11 @@ class Backing:
         Dirty pages stay in the cache.
         """
         retrying(os.posix_fadvise, self._fd, offset, length, os.POSIX_FADV_DONTNEED)
+
+    def forget_folios(self, offset: int, length: int) -> None:
+        """Like `forget_cached`, for the whole folios that hold a range. Linux drops no part."""
+        start, end = offset - offset % FOLIO_BYTES_MAX, offset + length
+        self.forget_cached(start, end + -end % FOLIO_BYTES_MAX - start)
 
     def punch(self, offset: int, length: int) -> None:
         """Zero exactly this range, and deallocate as much of it as possible.

@@ -42,6 +42,14 @@ def start_and_misread(pair, monkeypatch, mode="heal"):
     return misread_into_cache(image, alpha.backing())
 
 
+def rebuild_beta(pair):
+    pair.beta.stop()
+    shutil.rmtree(pair.beta.state_dir)
+    pair.beta.backing().unlink()
+    pair.beta.start()
+    pair.wait_in_sync()
+
+
 @pytest.mark.parametrize("mode", ["heal", "strict"])
 def test_a_read_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch, mode):
     with start_and_misread(small_pair, monkeypatch, mode):
@@ -58,15 +66,26 @@ def test_a_partial_write_keeps_nothing_of_a_wrong_page_that_a_read_has_met(small
     small_pair.assert_copies_equal()
 
 
+@pytest.mark.parametrize("reader", ["snapshot", "save", "resync"])
+def test_a_partial_write_keeps_nothing_of_a_wrong_page_that_the_node_has_met(
+    small_pair, monkeypatch, reader
+):
+    alpha, good = small_pair.alpha, block_at(UNSAMPLED)
+    start_and_misread(small_pair, monkeypatch).close()
+    if reader == "resync":
+        rebuild_beta(small_pair)
+    else:
+        steps.create(alpha, "old")
+    if reader == "snapshot":
+        steps.read(alpha, "r0@old")
+    write(alpha, UNSAMPLED + BLOCK - 3, b"new")
+    assert read(alpha, UNSAMPLED) == good[:-3] + b"new"
+
+
 def test_a_resync_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):
-    beta = small_pair.beta
     with start_and_misread(small_pair, monkeypatch):
-        beta.stop()
-        shutil.rmtree(beta.state_dir)
-        beta.backing().unlink()
-        beta.start()
-        small_pair.wait_in_sync()
-    assert block_of(beta, UNSAMPLED) == block_at(UNSAMPLED)
+        rebuild_beta(small_pair)
+    assert block_of(small_pair.beta, UNSAMPLED) == block_at(UNSAMPLED)
 
 
 def test_a_snapshot_reads_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):

@@ -24,8 +24,6 @@ from repl.node.worker.datapath.verify_jobs import JobHost
 
 #: So many reads are remembered, because one whose client has left is never counted.
 DISTRUSTING_MAX: Final = 4096
-#: Linux drops only whole folios from the page cache.
-FOLIO_BYTES_MAX: Final = 2 << 20
 
 
 class ReadChecks:
@@ -121,12 +119,10 @@ class ReadChecks:
             # Queued at once, so that it precedes the writes that have waited for the check.
             work = partial(self._correct_cache, expected, mismatches)
             self._disk.call(expected.offset, expected.length, work, _ignore, None, changes=True)
-        before_bytes = request.offset % FOLIO_BYTES_MAX
-        after_bytes = -(request.offset + request.length) % FOLIO_BYTES_MAX
         self._threads.run(
-            self._backing.forget_cached,
-            request.offset - before_bytes,
-            before_bytes + request.length + after_bytes,
+            self._backing.forget_folios,
+            request.offset,
+            request.length,
             done=lambda _result, _error: self._run_turn(partial(self._resubmit, request)),
         )
 

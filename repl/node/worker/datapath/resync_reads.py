@@ -221,6 +221,9 @@ class ResyncReader:
             if not is_bad_sector(error):
                 raise
             return None
+        finally:
+            # A write to a part of a wrong page would take the rest to the disk.
+            self._backing.forget_folios(offset, length)
 
     def _read_into(self, buffer: bytearray, offset: int, is_listed: bool) -> list[Span]:
         """Fill the buffer. With `is_listed`, return the bad blocks instead of raising OSError."""
