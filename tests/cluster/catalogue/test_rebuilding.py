@@ -16,6 +16,7 @@ from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
+from tests.cluster.catalogue import three
 from tests.support.replica_reports import report_with
 
 GIB = 1 << 30
@@ -142,3 +143,18 @@ def test_fifty_nodes_share_two_thousand_volumes_and_rebuild_after_three_deaths()
     assert not any(cluster.replicas()[node] for node in dead)
     nodes = cluster.catalogue.nodes
     assert all(len({nodes[n].zone for n in each.nodes}) == 2 for each in cluster.catalogue.live)
+
+
+@pytest.mark.parametrize(
+    ("has_damage", "away_s", "is_rebuild"),
+    [(False, 100, True), (True, 100, False), (True, REPLACE_AFTER_S, True)],
+)
+def test_damage_gives_a_leaving_node_the_usual_time_to_return(has_damage, away_s, is_rebuild):
+    cluster = three.Cluster().create("ab")
+    cluster.write(orders.move(cluster.view, cluster.volume, "b", "c", "", cluster.random_id))
+    cluster.silent_s["b"] = away_s
+    cluster.run("a")
+    cluster.change_replica("a", has_damage=has_damage)
+    primary = Primary("a", cluster.replica("a"), (1,), Stall(away_s, away_s), True, REPLACE_AFTER_S)
+    decided = rebuilding.decide(cluster.view, cluster.volume, primary, cluster.random_id)
+    assert (not isinstance(decided, Trouble) and decided.move.is_replacement) == is_rebuild

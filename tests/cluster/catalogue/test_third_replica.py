@@ -257,6 +257,36 @@ def test_a_replica_that_catches_up_for_a_heal_is_not_excluded_again():
     assert "only good copy" in decide(cluster, has_lost_blocks=True).why
 
 
+def moving_while_c_is_down(stage, down_s):
+    """Return a cluster that moves c to d, and the nodes that are in sync."""
+    if stage == "ordered":
+        cluster = Cluster().create("abc")
+        move(cluster, "c", "d")
+    else:
+        cluster = moving()
+    cluster.silent_s["c"] = down_s
+    return cluster, "abd" if stage == "joined" else "ab"
+
+
+@pytest.mark.parametrize("stage", ["ordered", "joined"])
+def test_a_move_beside_damage_waits_for_a_leaving_node_that_is_down(stage):
+    cluster, named = moving_while_c_is_down(stage, REPLACE_AFTER_S - 1)
+    assert "only good copy" in step_with_damage(cluster, named).why
+
+
+@pytest.mark.parametrize("stage", ["ordered", "joined"])
+def test_a_move_beside_damage_gives_the_leaving_node_up_after_replace_after(stage):
+    cluster, named = moving_while_c_is_down(stage, REPLACE_AFTER_S)
+    assert isinstance(step_with_damage(cluster, named), VolumeEntry)
+
+
+@pytest.mark.parametrize("stage", ["ordered", "joined"])
+def test_a_move_beside_damage_gives_a_removed_node_up_at_once(stage):
+    cluster, named = moving_while_c_is_down(stage, 100)
+    set_state(cluster, "c", NodeState.REMOVED)
+    assert isinstance(step_with_damage(cluster, named), VolumeEntry)
+
+
 def test_a_move_ends_beside_damage_once_the_newcomer_is_a_member():
     cluster = moving()
     step_with_damage(cluster, "adb")

@@ -164,8 +164,12 @@ def test_an_evacuation_moves_the_primary_with_its_snapshot(nodes):
     assert steps.read(nodes["delta"], "db@first") == content
 
 
-@pytest.mark.parametrize("role", ["primary", "follower"])
-def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_others(nodes, role):
+@pytest.mark.parametrize(
+    ("role", "restarts"), [("primary", False), ("follower", False), ("follower", True)]
+)
+def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_others(
+    nodes, role, restarts
+):
     roles = create_three(nodes, "db", FIRST_THREE)
     leaving = getattr(roles, role)
     content = steps.write(roles.primary, (0, 4 * MIB), volume="db")
@@ -181,6 +185,10 @@ def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_othe
 
     ctl(leaving, "move", "db", "--from", leaving.name, "--to", "delta", "--background")
     wait_for(lambda: "only good copy" in str(listed(leaving, "db")), DEADLINE_S, "it waits")
+    if restarts:
+        leaving.kill()
+        wait_for(lambda: "node remove" in str(listed(roles.primary, "db")), DEADLINE_S, "it waits")
+        leaving.start()
     wait_for(lambda: leaving.name in in_sync_on(nodes), DEADLINE_S, "the replica is back")
     ctl(wait_serving(nodes, "db"), "verify", "db", "--heal", "--background")
 

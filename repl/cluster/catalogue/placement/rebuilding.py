@@ -188,10 +188,37 @@ def _go_on(
     if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
     if not move.is_replacement and is_lost(view, volume, leaving, primary):
+        if report.has_damage and (trouble := awaits_good_copy(view, volume, move, primary)):
+            return trouble
         return replace(volume, move=replace(move, is_replacement=True))
     if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
         return trouble
     return why_blocked(volume, move, primary)
+
+
+def awaits_good_copy(
+    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
+) -> Trouble | None:
+    """Return why a move waits for its absent leaving replica, while those that stay are damaged.
+
+    That replica then gets as much time to return as one that is not leaving.
+    """
+    node, leaving = move.leaving, volume.replica_on(move.leaving)
+    assert leaving is not None
+    own = view.report_of(volume.name, leaving)
+    if move.is_replacement or view.state_of(node) is NodeState.REMOVED:
+        return None
+    if own is not None and (own.is_unusable or own.is_held_back or own.has_diverged):
+        return None
+    away_s = max(primary.peer.lost_s, view.silent_s.get(node, 0.0))
+    if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
+        return None
+    why = f"{volume.name} has damage, and {node} may have the only good copy but is not in sync"
+    advice = Advice(
+        Step("bring that back", node=node),
+        Step(f"or, if {node} is gone for good", f"replctl node remove {node}"),
+    )
+    return Trouble("MOVE_BLOCKED", why, advice)
 
 
 def _watch_relocation(

@@ -190,8 +190,9 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
     is_needed = _why_needed_for_heal(view, volume, move, primary) is not None
     if is_needed and volume.excluded:
         return replace(volume, excluded="")
+    awaited = _awaits_good_copy(view, volume, move, primary)
     if move.newcomer.node in report.three.named:
-        return None if is_needed else _finish(view, volume, move, primary)
+        return None if is_needed else awaited or _finish(view, volume, move, primary)
     if move.is_cancelled:
         return _call_off(volume, move, primary)
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
@@ -202,7 +203,7 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
     if why := rebuilding.why_given_up(view, volume, move, primary):
         return rebuilding.set_back(volume, why)
     if not volume.excluded:
-        return _exclude(view, volume, move, primary)
+        return awaited or _exclude(view, volume, move, primary)
     if _is_needed_back(view, volume, move, report):
         return replace(volume, excluded="")
     return rebuilding.why_blocked(volume, move, primary)
@@ -231,6 +232,21 @@ def _why_needed_for_heal(
     if is_too_late or _able_to_return(view, volume, move) is None:
         return None
     return _others_damaged(view, volume, move.leaving, primary)
+
+
+def _awaits_good_copy(
+    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
+) -> Trouble | None:
+    """Like `rebuilding.awaits_good_copy`. The wait must not keep a volume from two copies."""
+    node, three = move.leaving, primary.report.three
+    if node in three.in_sync or move.newcomer.node in three.members:
+        return None
+    is_away = not view.is_up(node) or (not volume.excluded and _toward(primary, node).peer.still_s)
+    if not (is_away and may_leave(volume, node, primary.report)):
+        return None
+    if _others_damaged(view, volume, node, primary) is None:
+        return None
+    return rebuilding.awaits_good_copy(view, volume, move, _toward(primary, node))
 
 
 def _able_to_return(view: ClusterView, volume: VolumeEntry, move: Move) -> ReplicaReport | None:
