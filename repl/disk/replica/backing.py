@@ -398,8 +398,7 @@ class Backing:
     def read_uncached(self, offset: int, length: int) -> bytes:
         """Return what the disk has in a range, or less at the backing's end. Raises OSError.
 
-        The data may be stale after a writeback error, so only a digest can vouch for it. The cached
-        pages are dropped, so that no write to a part of a misread one takes the rest to the disk.
+        The data may be stale after a writeback error, so a digest or another read must confirm it.
         """
         before_bytes = offset % mmap.PAGESIZE
         start, size = offset - before_bytes, before_bytes + length
@@ -410,14 +409,23 @@ class Backing:
             if lacks_resources(error):
                 raise
             fd = os.dup(self._fd)  # no direct I/O on this filesystem
-            self.forget_folios(start, size)
+            self.forget_cached(start, size)
         try:
             with mmap.mmap(-1, size) as aligned:
                 got = os.preadv(fd, [aligned], start)
                 return aligned[before_bytes : min(got, before_bytes + length)]
         finally:
             os.close(fd)
-            self.forget_folios(start, size)  # the read has made dirty pages clean
+
+    def read_again(self, offset: int, length: int) -> bytes:
+        """Like `read_uncached`, for a range that may have been misread. Drop its cached pages.
+
+        A write to a part of a wrong page would take the rest to the disk.
+        """
+        self.forget_folios(offset, length)
+        data = self.read_uncached(offset, length)
+        self.forget_folios(offset, length)  # the read has made dirty pages clean
+        return data
 
     def forget_cached(self, offset: int = 0, length: int = 0) -> None:
         """Drop clean pages from the cache, so that later reads go to the disk. By default all.
@@ -662,8 +670,8 @@ class UnchangedBlocks:
     def preadv(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
         self._backing.preadv_unchanged(buffers, offset)
 
-    def read_uncached(self, offset: int, length: int) -> bytes:
-        return self._backing.read_uncached(offset, length)
+    def read_again(self, offset: int, length: int) -> bytes:
+        return self._backing.read_again(offset, length)
 
     def end_reads(self) -> None:
         if self._backing.was_truncated():

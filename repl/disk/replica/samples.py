@@ -197,20 +197,24 @@ class Sampler:
         self.pins.drop([*exempt, (self._backing.size_bytes, 1 << 62)])
         for piece in touched(self._pieces, PIECE_BYTES, exempt):
             del self._pieces[piece]
+        described = {pin.offset: self._described(pin) for pin in self.pins.into(self._stored).pins}
+        self.pins.drop([(at, PIN_BYTES) for at, pin in described.items() if pin is None])
         stored = self.pins.into(self._stored)
-        self._pinned = {pin.offset: self._described(pin) for pin in stored.pins}
+        self._pinned = {at: pin for at, pin in described.items() if pin is not None}
         pieces, pins = tuple(self._pieces.values()), tuple(self._pinned.values())
         self._stored = replace(stored, pieces=pieces, pins=pins, sealed=seal)
         self.pin_table = self.pins.table
         return self._stored
 
-    def _described(self, pin: Sample) -> Sample:
-        """Return a pin with its digest and its round."""
+    def _described(self, pin: Sample) -> Sample | None:
+        """Return a pin with its digest and its round. None if its block was misread."""
         known = self._pinned.get(pin.offset)
         if known is not None and known.crc32c == pin.crc32c:
             return known
         pin, data = replace(pin, since=self._round), self._read_block(pin.offset)
-        return _with_digests(pin, data) if data and crc32c(data) == pin.crc32c else pin
+        if data is None:
+            return pin
+        return _with_digests(pin, data) if crc32c(data) == pin.crc32c else None
 
     def _note_writes(self) -> None:
         written = self._backing.written_offsets
@@ -264,11 +268,13 @@ class Sampler:
         }
 
     def _sample(self, offset: int) -> Sample | None:
-        """Read a piece, and return its new sample. None if it is unreadable."""
+        """Read a piece, and return its new sample. None if it is unreadable or misread."""
         if (data := self._read(offset, PIECE_BYTES)) is None:
             return None
         checksum, old = crc32c(data), self._pieces.get(offset)
         if old is None or old.crc32c != checksum:
+            if self._is_misread(offset, data):
+                return None
             after = 0 if old is None else self._steady.get(offset, 0)
             return _with_digests(Sample(offset, checksum, since=self._round, after=after), data)
         # Writes may have changed it and changed it back, so a recent image may differ here.
@@ -291,7 +297,7 @@ class Sampler:
             # The first block of a header is the likeliest to be rewritten.
             for offset in reversed(range(piece, piece + self._length(piece), PIN_BYTES)):
                 block = self._read_block(offset)
-                if block is not None and any(block):
+                if block is not None and any(block) and not self._is_misread(offset, block):
                     self.pins.add(offset, crc32c(block))
                     break
 
@@ -312,6 +318,14 @@ class Sampler:
         except OSError:
             return None  # a bad sector says nothing about which disk this is
         return bytes(piece)
+
+    def _is_misread(self, offset: int, data: bytes) -> bool:
+        """Return whether a second read differs. Its sample would get the right disk refused."""
+        with contextlib.suppress(OSError):
+            if not data.startswith(self._backing.read_uncached(offset, len(data))):
+                self._backing.forget_folios(offset, len(data))
+                return True
+        return False
 
     def _read_block(self, offset: int) -> bytes | None:
         block = self._read(offset, PIN_BYTES) if offset < self._backing.size_bytes else None

@@ -390,3 +390,23 @@ def test_a_commit_of_new_intents_alone_drops_the_samples_of_an_exempt_range(tmp_
     replica.write(2 * MIB, b"y" * 4096)
     assert not replica.files.metadata.samples.pieces
     replica.end(clean=False)
+
+
+@pytest.mark.parametrize("length", [4096, 65536], ids=["pin", "piece"])
+def test_a_misread_does_not_get_the_right_disk_refused(tmp_path, monkeypatch, length):
+    replica, offset = Replica(tmp_path, blank(tmp_path / "disk")), 5 * MIB
+    replica.write(offset, b"x" * 4096)
+    preadv, misread = Backing.preadv, []
+
+    def misread_once(backing, buffers, at):
+        preadv(backing, buffers, at)
+        if (at, len(buffers[0])) == (offset, length) and not misread:
+            misread.append(at)
+            buffers[0][:5] = b"wrong"
+
+    monkeypatch.setattr(Backing, "preadv", misread_once)
+    replica.pin()
+    replica.rest()
+    replica.end(clean=False)
+    assert misread
+    open_replica(*replica.arguments).close()

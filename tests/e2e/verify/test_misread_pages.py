@@ -82,6 +82,17 @@ def test_a_partial_write_keeps_nothing_of_a_wrong_page_that_the_node_has_met(
     assert read(alpha, UNSAMPLED) == good[:-3] + b"new"
 
 
+def test_a_wrong_page_beside_a_write_does_not_get_the_backing_refused(small_pair, monkeypatch):
+    alpha = small_pair.alpha
+    start_and_misread(small_pair, monkeypatch).close()
+    write(alpha, UNSAMPLED + BLOCK, b"x" * BLOCK)
+    alpha.stop()
+    forget_cached(alpha.backing())
+    alpha.start()
+    small_pair.wait_in_sync()
+    assert "BACKING_FOREIGN" not in alpha.log_text()
+
+
 def test_a_resync_gets_past_a_wrong_page_that_cannot_be_dropped(small_pair, monkeypatch):
     with start_and_misread(small_pair, monkeypatch):
         rebuild_beta(small_pair)

@@ -46,7 +46,7 @@ class Backing:
             self._node.world.snapshots.unreadable.add(self._node.name)
             raise
 
-    def read_uncached(self, offset: int, length: int) -> bytes:
+    def read_again(self, offset: int, length: int) -> bytes:
         data = bytearray(min(length, self.size_bytes - offset))
         self.preadv([data], offset)
         return bytes(data)

@@ -77,7 +77,7 @@ class Backing(Content):
         assert offset + len(buffer) <= self.size_bytes
         buffer[:] = self.read(offset, len(buffer))
 
-    def read_uncached(self, offset, length):
+    def read_again(self, offset, length):
         return bytes(self.read(offset, min(length, self.size_bytes - offset)))
 
     def end_reads(self):
