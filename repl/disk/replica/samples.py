@@ -214,7 +214,10 @@ class Sampler:
         pin, data = replace(pin, since=self._round), self._read_block(pin.offset)
         if data is None:
             return pin
-        return _with_digests(pin, data) if crc32c(data) == pin.crc32c else None
+        # Both reads so far may have come from the same wrong page in the cache.
+        if crc32c(data) != pin.crc32c or self._is_misread(pin.offset, data):
+            return None
+        return _with_digests(pin, data)
 
     def _note_writes(self) -> None:
         written = self._backing.written_offsets

@@ -410,3 +410,21 @@ def test_a_misread_does_not_get_the_right_disk_refused(tmp_path, monkeypatch, le
     replica.end(clean=False)
     assert misread
     open_replica(*replica.arguments).close()
+
+
+@needs_loop
+def test_a_misread_that_stays_in_the_cache_is_not_pinned(tmp_path):
+    image, offset = blank(tmp_path / "image"), 5 * MIB
+    with loop_device_on(image) as device:
+        replica = Replica(tmp_path, device)
+        replica.write(3 * MIB, b"a" * 4096)
+        replica.pin()
+        replica.write(offset, b"x" * 4096)
+        replica.files.backing.sync()
+        replica.files.backing.forget_cached()
+        overwrite(image, offset, b"wrong")
+        replica.files.backing.preadv([bytearray(4096)], offset)
+        overwrite(image, offset, b"xxxxx")
+        replica.pin()
+        replica.end(clean=False)
+        open_replica(*replica.arguments).close()
