@@ -158,3 +158,33 @@ def test_damage_gives_a_leaving_node_the_usual_time_to_return(has_damage, away_s
     primary = Primary("a", cluster.replica("a"), (1,), Stall(away_s, away_s), True, REPLACE_AFTER_S)
     decided = rebuilding.decide(cluster.view, cluster.volume, primary, cluster.random_id)
     assert (not isinstance(decided, Trouble) and decided.move.is_replacement) == is_rebuild
+
+
+def decide_beside_damage(cluster, away_s):
+    """Let a decide, which is damaged and has continued without b."""
+    cluster.change_replica("a", has_damage=True)
+    primary = Primary("a", cluster.replica("a"), (1,), Stall(away_s, away_s), True, REPLACE_AFTER_S)
+    return rebuilding.decide(cluster.view, cluster.volume, primary, cluster.random_id)
+
+
+def test_damage_gives_a_leaving_replica_that_cannot_be_opened_the_usual_time():
+    cluster = three.Cluster().create("ab")
+    cluster.write(orders.move(cluster.view, cluster.volume, "b", "c", "", cluster.random_id))
+    cluster.run("a")
+    cluster.change_replica("b", is_closed=True)
+    trouble = decide_beside_damage(cluster, 100)
+    assert "replctl move db --cancel && replctl move db --from b" in str(trouble.advice)
+    assert decide_beside_damage(cluster, REPLACE_AFTER_S).move.is_replacement
+    cluster.change_replica("b", has_failed=True)
+    assert decide_beside_damage(cluster, 100).move.is_replacement
+
+
+def test_damage_gives_a_drained_node_the_usual_time_before_its_move_has_begun():
+    cluster = three.Cluster().create("ab")
+    cluster.write(orders.set_state(cluster.view, "b", NodeState.EVACUATED))
+    cluster.silent_s["b"] = 100
+    cluster.run("a")
+    assert "replctl node remove b" in str(decide_beside_damage(cluster, 100).advice)
+    assert decide_beside_damage(cluster, REPLACE_AFTER_S).move.is_replacement
+    cluster.write(orders.set_state(cluster.view, "b", NodeState.REMOVED))
+    assert decide_beside_damage(cluster, 100).move.is_replacement

@@ -287,6 +287,33 @@ def test_a_move_beside_damage_gives_a_removed_node_up_at_once(stage):
     assert isinstance(step_with_damage(cluster, named), VolumeEntry)
 
 
+@pytest.mark.parametrize("stage", ["ordered", "joined"])
+def test_a_move_beside_damage_gives_a_replica_that_cannot_be_opened_the_usual_time(stage):
+    cluster, named = moving_while_c_is_down(stage, 0)
+
+    def step_after(away_s):
+        cluster.run(named)
+        cluster.change_replica("c", is_closed=True)
+        absences = {} if cluster.volume.excluded else {"c": Stall(away_s, away_s)}
+        return decide(cluster, has_lost_blocks=True, absences=absences)
+
+    step_after(100)
+    assert "only good copy" in step_after(100).why
+    step_after(REPLACE_AFTER_S)
+    step_after(REPLACE_AFTER_S)
+    assert cluster.volume.move.is_replacement
+    assert cluster.volume.excluded == "c"
+
+
+def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
+    cluster = Cluster().create("abc")
+    set_state(cluster, "c", NodeState.EVACUATED)
+    cluster.silent_s["c"] = 100
+    assert "only good copy" in step_with_damage(cluster, "ab").why
+    cluster.silent_s["c"] = REPLACE_AFTER_S
+    assert step_with_damage(cluster, "ab").move.is_replacement
+
+
 def test_a_move_ends_beside_damage_once_the_newcomer_is_a_member():
     cluster = moving()
     step_with_damage(cluster, "adb")

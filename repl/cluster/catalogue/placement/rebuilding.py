@@ -97,7 +97,8 @@ def decide(
     if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
         return find_second(view, volume, other, primary, random_id)
     if is_lost(view, volume, other, primary):
-        return replace_lost(view, volume, other, primary, random_id)
+        awaited = awaits_good_copy(view, volume, other, primary) if report.has_damage else None
+        return awaited or replace_lost(view, volume, other, primary, random_id)
     if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
         return replace(volume, setbacks=tuple(s for s in volume.setbacks if not s.is_replacement))
     leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
@@ -188,7 +189,7 @@ def _go_on(
     if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
     if not move.is_replacement and is_lost(view, volume, leaving, primary):
-        if report.has_damage and (trouble := awaits_good_copy(view, volume, move, primary)):
+        if report.has_damage and (trouble := awaits_good_copy(view, volume, leaving, primary)):
             return trouble
         return replace(volume, move=replace(move, is_replacement=True))
     if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
@@ -197,27 +198,30 @@ def _go_on(
 
 
 def awaits_good_copy(
-    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
+    view: ClusterView, volume: VolumeEntry, leaving: PlacedReplica, primary: Primary
 ) -> Trouble | None:
-    """Return why a move waits for its absent leaving replica, while those that stay are damaged.
+    """Return why an absent replica that is to leave is kept, while those that stay are damaged.
 
     That replica then gets as much time to return as one that is not leaving.
     """
-    node, leaving = move.leaving, volume.replica_on(move.leaving)
-    assert leaving is not None
-    own = view.report_of(volume.name, leaving)
-    if move.is_replacement or view.state_of(node) is NodeState.REMOVED:
+    name, node, move = volume.name, leaving.node, volume.move
+    own = view.report_of(name, leaving)
+    if (move and move.is_replacement) or view.state_of(node) is NodeState.REMOVED:
         return None
-    if own is not None and (own.is_unusable or own.is_held_back or own.has_diverged):
+    # A replica that is merely closed may still open, as when its disk is mounted late.
+    if own is not None and (own.has_failed or own.is_held_back or own.has_diverged):
         return None
     away_s = max(primary.peer.lost_s, view.silent_s.get(node, 0.0))
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None
-    why = f"{volume.name} has damage, and {node} may have the only good copy but is not in sync"
-    advice = Advice(
-        Step("bring that back", node=node),
-        Step(f"or, if {node} is gone for good", f"replctl node remove {node}"),
-    )
+    why = f"{name} has damage, and {node} may have the only good copy but is not in sync"
+    advice = Advice(Step("bring that back", node=node))
+    if not view.is_up(node):
+        advice += Step(f"or, if {node} is gone for good", f"replctl node remove {node}")
+    elif own and own.is_closed and not (move and move.newcomer.node in primary.report.three.named):
+        # A running node cannot be removed, and a cancellation is too late for a joined newcomer.
+        cancel = f"replctl move {name} --cancel && " if move else ""
+        advice += Step("or, if it is gone for good", f"{cancel}replctl move {name} --from {node}")
     return Trouble("MOVE_BLOCKED", why, advice)
 
 

@@ -100,7 +100,8 @@ def _maintain(
     if volume.lacks_second and is_unreachable:
         return rebuilding.find_second(view, volume, others[0], primary, random_id)
     rebuilds = [
-        rebuilding.replace_lost(view, volume, each, primary, random_id)
+        _awaits_good_copy(view, volume, each, primary)
+        or rebuilding.replace_lost(view, volume, each, primary, random_id)
         for each in others
         if _is_lost(view, volume, each, primary)
     ]
@@ -188,9 +189,10 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
     if volume.excluded and leaving.node in report.three.members:
         return replace(volume, excluded="")
     is_needed = _why_needed_for_heal(view, volume, move, primary) is not None
-    if is_needed and volume.excluded:
+    awaited = _awaits_good_copy(view, volume, leaving, primary)
+    # While it is excluded, only its node's silence would count towards the end of the wait.
+    if volume.excluded and (is_needed or (awaited and view.is_up(leaving.node))):
         return replace(volume, excluded="")
-    awaited = _awaits_good_copy(view, volume, move, primary)
     if move.newcomer.node in report.three.named:
         return None if is_needed else awaited or _finish(view, volume, move, primary)
     if move.is_cancelled:
@@ -235,18 +237,18 @@ def _why_needed_for_heal(
 
 
 def _awaits_good_copy(
-    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
+    view: ClusterView, volume: VolumeEntry, leaving: PlacedReplica, primary: Primary
 ) -> Trouble | None:
     """Like `rebuilding.awaits_good_copy`. The wait must not keep a volume from two copies."""
-    node, three = move.leaving, primary.report.three
-    if node in three.in_sync or move.newcomer.node in three.members:
+    node, three, move = leaving.node, primary.report.three, volume.move
+    if node in three.in_sync or (move and move.newcomer.node in three.members):
         return None
-    is_away = not view.is_up(node) or (not volume.excluded and _toward(primary, node).peer.still_s)
+    is_away = not view.is_up(node) or volume.excluded or _toward(primary, node).peer.still_s
     if not (is_away and may_leave(volume, node, primary.report)):
         return None
     if _others_damaged(view, volume, node, primary) is None:
         return None
-    return rebuilding.awaits_good_copy(view, volume, move, _toward(primary, node))
+    return rebuilding.awaits_good_copy(view, volume, leaving, _toward(primary, node))
 
 
 def _able_to_return(view: ClusterView, volume: VolumeEntry, move: Move) -> ReplicaReport | None:
@@ -288,6 +290,9 @@ def _finish(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
     leaving = _replica_on(volume, move.leaving)
     if leaving.node in report.three.members:
         return None
+    if not (volume.excluded or move.is_replacement) and _is_lost(view, volume, leaving, primary):
+        # The exclusion restarts the clock of its absence, so a wait for it would begin again.
+        return replace(volume, move=replace(move, is_replacement=True))
     if not volume.excluded:
         return replace(volume, excluded=leaving.node)
     is_redundant = move.newcomer.node in report.three.in_sync and len(report.three.in_sync) >= 2
