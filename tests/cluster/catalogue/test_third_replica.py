@@ -305,6 +305,31 @@ def test_a_move_beside_damage_gives_a_replica_that_cannot_be_opened_the_usual_ti
     assert cluster.volume.excluded == "c"
 
 
+def test_a_move_beside_damage_waits_for_a_leaving_replica_that_is_disconnected():
+    cluster, named = moving_while_c_is_down("ordered", 0)
+    cluster.run(named)
+    cluster.change_replica("c", is_disconnected=True)
+    absences = {"c": Stall(REPLACE_AFTER_S, REPLACE_AFTER_S)}
+    assert "disconnected" in decide(cluster, has_lost_blocks=True, absences=absences).why
+
+
+def test_a_shrink_beside_damage_gives_a_node_that_is_down_the_usual_time():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.silent_s["c"] = 100
+    assert "only good copy" in step_with_damage(cluster, "ab").why
+    cluster.silent_s["c"] = REPLACE_AFTER_S
+    assert step_with_damage(cluster, "ab").excluded == "c"
+
+
+def test_a_shrink_beside_damage_keeps_a_replica_that_catches_up():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.run("ab", third="c")
+    cluster.change_replica("c", is_whole=False)
+    assert "only good copy" in decide(cluster, has_lost_blocks=True, absences={}).why
+
+
 def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
     cluster = Cluster().create("abc")
     set_state(cluster, "c", NodeState.EVACUATED)

@@ -209,8 +209,10 @@ def awaits_good_copy(
     if (move and move.is_replacement) or view.state_of(node) is NodeState.REMOVED:
         return None
     # A replica that is merely closed may still open, as when its disk is mounted late.
-    if own is not None and (own.has_failed or own.is_held_back or own.has_diverged):
+    if own is not None and (own.has_failed or own.has_diverged):
         return None
+    if trouble := left_alone(view, volume, leaving, primary.report):
+        return trouble
     away_s = max(primary.peer.lost_s, view.silent_s.get(node, 0.0))
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None

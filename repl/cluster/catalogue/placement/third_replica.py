@@ -243,12 +243,13 @@ def _awaits_good_copy(
     node, three, move = leaving.node, primary.report.three, volume.move
     if node in three.in_sync or (move and move.newcomer.node in three.members):
         return None
-    is_away = not view.is_up(node) or volume.excluded or _toward(primary, node).peer.still_s
-    if not (is_away and may_leave(volume, node, primary.report)):
+    damaged = _others_damaged(view, volume, node, primary)
+    if damaged is None or not may_leave(volume, node, primary.report):
         return None
-    if _others_damaged(view, volume, node, primary) is None:
-        return None
-    return rebuilding.awaits_good_copy(view, volume, leaving, _toward(primary, node))
+    toward = _toward(primary, node)
+    awaited = rebuilding.awaits_good_copy(view, volume, leaving, toward)
+    is_catching_up = view.is_up(node) and not (volume.excluded or toward.peer.still_s)
+    return damaged if awaited and is_catching_up else awaited
 
 
 def _able_to_return(view: ClusterView, volume: VolumeEntry, move: Move) -> ReplicaReport | None:
@@ -380,6 +381,8 @@ def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decisio
     if not is_spare:
         return None  # an exchange is due
     if not volume.excluded:
+        if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
+            return trouble
         return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
     if not is_released(node, report):
         return None
