@@ -339,6 +339,37 @@ def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
     assert step_with_damage(cluster, "ab").move.is_replacement
 
 
+def leaving_while_c_is_down(asked):
+    """Return a cluster in which c is to leave, and has been down for a short time."""
+    cluster = Cluster().create("abc")
+    if asked == "move":
+        move(cluster, "c", "d")
+    else:
+        set_state(cluster, "c", NodeState.EVACUATED)
+    cluster.silent_s["c"] = 100
+    return cluster
+
+
+@pytest.mark.parametrize("asked", ["move", "drain"])
+@pytest.mark.parametrize("silent_s", [100])
+def test_a_restart_of_a_staying_replica_does_not_end_the_wait_for_the_good_copy(asked, silent_s):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.run("a")
+    cluster.silent_s["b"] = silent_s
+    cluster.change_replica("a", has_damage=True)
+    assert "only good copy" in decide(cluster).why
+
+
+@pytest.mark.parametrize("asked", ["move", "drain"])
+def test_the_wait_for_the_good_copy_holds_no_rebuild_up_if_a_staying_replica_is_lost(asked):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.run("a")
+    cluster.change_replica("a", has_damage=True)
+    cluster.change_replica("b", has_failed=True)
+    decide(cluster)
+    assert cluster.volume.move.is_replacement
+
+
 def test_a_move_ends_beside_damage_once_the_newcomer_is_a_member():
     cluster = moving()
     step_with_damage(cluster, "adb")

@@ -81,6 +81,10 @@ def _is_lost(
     return rebuilding.is_lost(view, volume, replica, _toward(primary, replica.node))
 
 
+def _is_another_lost(view: ClusterView, volume: VolumeEntry, node: str, primary: Primary) -> bool:
+    return any(_is_lost(view, volume, each, primary) for each in _besides(volume, node))
+
+
 def _replica_on(volume: VolumeEntry, node: str) -> PlacedReplica:
     replica = volume.replica_on(node)
     assert replica is not None
@@ -239,12 +243,12 @@ def _why_needed_for_heal(
 def _awaits_good_copy(
     view: ClusterView, volume: VolumeEntry, leaving: PlacedReplica, primary: Primary
 ) -> Trouble | None:
-    """Like `rebuilding.awaits_good_copy`. The wait must not keep a volume from two copies."""
+    """Like `rebuilding.awaits_good_copy`. The wait must not hold up the rebuild of another."""
     node, three, move = leaving.node, primary.report.three, volume.move
     if node in three.in_sync or (move and move.newcomer.node in three.members):
         return None
     damaged = _others_damaged(view, volume, node, primary)
-    if damaged is None or not may_leave(volume, node, primary.report):
+    if damaged is None or _is_another_lost(view, volume, node, primary):
         return None
     toward = _toward(primary, node)
     awaited = rebuilding.awaits_good_copy(view, volume, leaving, toward)
@@ -268,7 +272,7 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
         return replace(volume, move=replace(move, is_replacement=True))
     is_dead = move.is_replacement and leaving.node not in report.three.named
     if not (is_dead or may_leave(volume, leaving.node, report)):
-        if any(_is_lost(view, volume, each, primary) for each in _besides(volume, leaving.node)):
+        if _is_another_lost(view, volume, leaving.node, primary):
             # That rebuild comes first, and a volume has one move at a time.
             return replace(volume, move=replace(move, is_cancelled=True))
         return _awaits_staying(view, volume, leaving.node, primary)
@@ -326,7 +330,7 @@ def _watch_relocation(
         return replace(volume, relocation=None)
     if is_broken:
         return None
-    if any(_is_lost(view, volume, each, primary) for each in _besides(volume, node)):
+    if _is_another_lost(view, volume, node, primary):
         return replace(volume, relocation=None)
     return _awaits_staying(view, volume, node, primary)
 
