@@ -238,7 +238,7 @@ def test_the_excluded_replica_is_taken_back_if_both_others_turn_out_damaged(name
 def test_a_loss_that_only_the_primary_has_reported_keeps_the_leaving_replica():
     cluster = moving()
     cluster.run("abd")
-    assert decide(cluster, has_lost_blocks=True).move
+    assert decide(cluster, damaged=("a", "b")).move
 
 
 @pytest.mark.parametrize("named", ["abd", "ab", "abc"])
@@ -254,7 +254,7 @@ def test_a_replica_that_catches_up_for_a_heal_is_not_excluded_again():
     step_with_damage(cluster, "abd")
     cluster.run("ab", third="c")
     cluster.change_replica("c", is_whole=False)
-    assert "only good copy" in decide(cluster, has_lost_blocks=True).why
+    assert "only good copy" in decide(cluster, damaged=("a", "b")).why
 
 
 def moving_while_c_is_down(stage, down_s):
@@ -295,7 +295,7 @@ def test_a_move_beside_damage_gives_a_replica_that_cannot_be_opened_the_usual_ti
         cluster.run(named)
         cluster.change_replica("c", is_closed=True)
         absences = {} if cluster.volume.excluded else {"c": Stall(away_s, away_s)}
-        return decide(cluster, has_lost_blocks=True, absences=absences)
+        return decide(cluster, damaged=("a", "b"), absences=absences)
 
     step_after(100)
     assert "only good copy" in step_after(100).why
@@ -310,7 +310,7 @@ def test_a_move_beside_damage_waits_for_a_leaving_replica_that_is_disconnected()
     cluster.run(named)
     cluster.change_replica("c", is_disconnected=True)
     absences = {"c": Stall(REPLACE_AFTER_S, REPLACE_AFTER_S)}
-    assert "disconnected" in decide(cluster, has_lost_blocks=True, absences=absences).why
+    assert "disconnected" in decide(cluster, damaged=("a", "b"), absences=absences).why
 
 
 def test_a_shrink_beside_damage_gives_a_node_that_is_down_the_usual_time():
@@ -322,12 +322,31 @@ def test_a_shrink_beside_damage_gives_a_node_that_is_down_the_usual_time():
     assert step_with_damage(cluster, "ab").excluded == "c"
 
 
+def test_a_shrink_does_not_take_the_report_of_a_starting_replica_for_proof_of_no_damage():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.silent_s["c"] = 100
+    cluster.run("ab")
+    cluster.change_replica("a", has_damage=True)
+    cluster.change_replica("b", is_in_sync=False, in_sync=())
+    assert "only good copy" in decide(cluster).why
+
+
+def test_a_shrink_does_not_wait_if_a_staying_replica_has_no_damage():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.silent_s["c"] = 100
+    cluster.run("ab")
+    cluster.change_replica("a", has_damage=True)
+    assert decide(cluster).excluded == "c"
+
+
 def test_a_shrink_beside_damage_keeps_a_replica_that_catches_up():
     cluster = Cluster().create("abc")
     set_replicas(cluster, 2)
     cluster.run("ab", third="c")
     cluster.change_replica("c", is_whole=False)
-    assert "only good copy" in decide(cluster, has_lost_blocks=True, absences={}).why
+    assert "only good copy" in decide(cluster, damaged=("a", "b"), absences={}).why
 
 
 def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
@@ -351,7 +370,7 @@ def leaving_while_c_is_down(asked):
 
 
 @pytest.mark.parametrize("asked", ["move", "drain"])
-@pytest.mark.parametrize("silent_s", [100])
+@pytest.mark.parametrize("silent_s", [0, 100])
 def test_a_restart_of_a_staying_replica_does_not_end_the_wait_for_the_good_copy(asked, silent_s):
     cluster = leaving_while_c_is_down(asked)
     cluster.run("a")

@@ -164,6 +164,21 @@ def test_an_evacuation_moves_the_primary_with_its_snapshot(nodes):
     assert steps.read(nodes["delta"], "db@first") == content
 
 
+def damage_all_but(spared, nodes, roles):
+    """Fill db, take a snapshot, and damage one block on two replicas. Return the content."""
+    content = steps.write(roles.primary, (0, 4 * MIB), volume="db")
+    ctl(roles.primary, "snapshot", "create", "db", "first")
+    ctl(roles.primary, "verify", "db")
+    for node in roles:
+        node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+    for name, path in backings_of(nodes, "db").items():
+        if name != spared.name:
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), b"rot", 3 * MIB + 33 * 4096)
+                os.fsync(file.fileno())
+    return content
+
+
 @pytest.mark.parametrize(
     ("role", "restarts"), [("primary", False), ("follower", False), ("follower", True)]
 )
@@ -172,16 +187,7 @@ def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_othe
 ):
     roles = create_three(nodes, "db", FIRST_THREE)
     leaving = getattr(roles, role)
-    content = steps.write(roles.primary, (0, 4 * MIB), volume="db")
-    ctl(roles.primary, "snapshot", "create", "db", "first")
-    ctl(roles.primary, "verify", "db")
-    for node in roles:
-        node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
-    for name, path in backings_of(nodes, "db").items():
-        if name != leaving.name:
-            with path.open("r+b") as file:
-                os.pwrite(file.fileno(), b"rot", 3 * MIB + 33 * 4096)
-                os.fsync(file.fileno())
+    content = damage_all_but(leaving, nodes, roles)
 
     ctl(leaving, "move", "db", "--from", leaving.name, "--to", "delta", "--background")
     wait_for(lambda: "only good copy" in str(listed(leaving, "db")), DEADLINE_S, "it waits")
@@ -196,6 +202,24 @@ def test_a_move_keeps_the_only_good_copy_of_a_block_until_it_has_healed_the_othe
     for node in judge_three(nodes, "db"):
         wait_for(lambda n=node: n.name in steps.holders(n, "db").get("first", ()), DEADLINE_S)
         assert steps.read(node, "db@first") == content
+    assert steps.read(wait_serving(nodes, "db"), "db") == content
+
+
+def test_a_shrink_keeps_the_only_good_copy_of_a_block_while_the_secondary_restarts(nodes):
+    primary, secondary, follower = roles = create_three(nodes, "db", FIRST_THREE)
+    content = damage_all_but(follower, nodes, roles)
+    follower.stop()
+    ctl(primary, "verify", "db", "--background")
+    primary.wait_volume(lambda v: v["verify"]["differing_bytes"], "lists the damage", "db")
+
+    ctl(primary, "set", "db", "replicas=2", "--background")
+    wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
+    secondary.stop()
+    secondary.start()
+    wait_for(lambda: secondary.name in in_sync_on(nodes), DEADLINE_S, "the secondary is back")
+    follower.start()
+
+    wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"])
     assert steps.read(wait_serving(nodes, "db"), "db") == content
 
 

@@ -76,8 +76,8 @@ class Primary:
     unstable_s: Mapping[str, float] = field(default_factory=dict)
     #: The forks of its group that it has accepted, and that the entry lacks.
     forks: groups.Forks = field(default_factory=dict)
-    #: It lists blocks that no replica could supply. The others' reports may not show that yet.
-    has_lost_blocks: bool = False
+    #: The other nodes for whose replicas it lists damage. Their own reports may not show that yet.
+    damaged: tuple[str, ...] = ()
 
 
 def decide(

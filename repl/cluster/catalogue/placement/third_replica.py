@@ -172,14 +172,24 @@ def _others_damaged(
 ) -> Trouble | None:
     """Return a trouble unless a replica that stays is known to have no damage."""
     name = volume.name
-    reports = {each.node: view.report_of(name, each) for each in _besides(volume, leaving)}
-    if primary.node in reports:
-        reports[primary.node] = primary.report
-    has_sound = any(each is not None and not each.has_damage for each in reports.values())
-    if has_sound and not primary.has_lost_blocks:
+    if any(_is_sound(view, volume, each, primary) for each in _besides(volume, leaving)):
         return None
     why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
     return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
+
+
+def _is_sound(
+    view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, primary: Primary
+) -> bool:
+    """Return whether a replica is known to have no damage."""
+    node = replica.node
+    if node in primary.damaged:
+        return False
+    if node == primary.node:
+        return not primary.report.has_damage
+    report = view.report_of(volume.name, replica)
+    # A replica that is not open yet reports no damage, whatever it has.
+    return report is not None and node in report.three.in_sync and not report.has_damage
 
 
 # Moves.

@@ -104,6 +104,15 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
     # A read or a fetch also finds such damage, and `verify` is null until the first verify.
     if (snapshots := status.get("snapshots")) and snapshots["damaged"]:
         return True
+    return _lists_damage(status, node)
+
+
+def damaged_nodes(status: VolumeStatus) -> tuple[str, ...]:
+    """Return the other nodes for whose replicas this status lists damage."""
+    return tuple(each["name"] for each in _linked(status) if _lists_damage(status, each["name"]))
+
+
+def _lists_damage(status: VolumeStatus, node: str) -> bool:
     if not (found := status.get("verify")):
         return False
     own = found["damage"].get(node)

@@ -220,7 +220,6 @@ class Reporter:
         throttle = status.get("resync_order")
         outcome = services.trial_outcome
         trial = outcome if isinstance(outcome, bool) else _trouble_of(outcome, self._node)
-        verify = status.get("verify")
         return Primary(
             self._node,
             report,
@@ -236,7 +235,7 @@ class Reporter:
             unstable_s={each["node"]: each["unusable_s"] for each in status.get("dropouts", ())},
             standby=standbys.of_status(status.get("standby")),
             forks=services.group.unrecorded_forks(),
-            has_lost_blocks=bool(verify and verify["lost_bytes"]),
+            damaged=replica_report.damaged_nodes(status),
         )
 
 
