@@ -341,6 +341,15 @@ def test_a_shrink_does_not_wait_if_a_staying_replica_has_no_damage():
     assert decide(cluster).excluded == "c"
 
 
+def test_a_shrink_that_waits_for_a_closed_replica_advises_no_rebuild():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.run("ab")
+    cluster.change_replica("c", is_closed=True)
+    advice = str(decide(cluster, damaged=("a", "b")).advice)
+    assert "replicas=3" in advice and "replctl move" not in advice
+
+
 def test_a_shrink_beside_damage_keeps_a_replica_that_catches_up():
     cluster = Cluster().create("abc")
     set_replicas(cluster, 2)

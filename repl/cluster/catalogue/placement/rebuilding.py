@@ -220,6 +220,9 @@ def awaits_good_copy(
     advice = Advice(Step("bring that back", node=node))
     if not view.is_up(node):
         advice += Step(f"or, if {node} is gone for good", f"replctl node remove {node}")
+    elif volume.is_shrinking and move is None:
+        # A rebuild may have no place, and the shrink would then wait for the new replica instead.
+        advice += Step("or take the request back", f"replctl set {name} replicas=3")
     elif own and own.is_closed and not (move and move.newcomer.node in primary.report.three.named):
         # A running node cannot be removed, and a cancellation is too late for a joined newcomer.
         cancel = f"replctl move {name} --cancel && " if move else ""
