@@ -358,6 +358,16 @@ def test_a_shrink_beside_damage_keeps_a_replica_that_catches_up():
     assert "only good copy" in decide(cluster, damaged=("a", "b"), absences={}).why
 
 
+def test_two_drained_nodes_beside_damage_both_get_the_usual_time():
+    cluster = Cluster("abcde").create("abc")
+    for node in "bc":
+        set_state(cluster, node, NodeState.EVACUATED)
+        cluster.silent_s[node] = 100
+    assert "only good copy" in step_with_damage(cluster, "a").why
+    cluster.silent_s["b"] = REPLACE_AFTER_S
+    assert step_with_damage(cluster, "a").move.leaving == "b"
+
+
 def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
     cluster = Cluster().create("abc")
     set_state(cluster, "c", NodeState.EVACUATED)

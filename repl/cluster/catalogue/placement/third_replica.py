@@ -258,12 +258,24 @@ def _awaits_good_copy(
     if node in three.in_sync or (move and move.newcomer.node in three.members):
         return None
     damaged = _others_damaged(view, volume, node, primary)
-    if damaged is None or _is_another_lost(view, volume, node, primary):
+    if damaged is None:
         return None
+    for other in _besides(volume, node):
+        is_lost = _is_lost(view, volume, other, primary)
+        # A second node that is drained counts as lost as soon as it is down.
+        if is_lost and not _has_time_left(view, volume, other, primary):
+            return None
     toward = _toward(primary, node)
     awaited = rebuilding.awaits_good_copy(view, volume, leaving, toward)
     is_catching_up = view.is_up(node) and not (volume.excluded or toward.peer.still_s)
     return damaged if awaited and is_catching_up else awaited
+
+
+def _has_time_left(
+    view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, primary: Primary
+) -> bool:
+    toward = _toward(primary, replica.node)
+    return rebuilding.awaits_good_copy(view, volume, replica, toward) is not None
 
 
 def _able_to_return(view: ClusterView, volume: VolumeEntry, move: Move) -> ReplicaReport | None:
