@@ -341,6 +341,21 @@ def test_a_shrink_does_not_wait_if_a_staying_replica_has_no_damage():
     assert decide(cluster).excluded == "c"
 
 
+@pytest.mark.parametrize(("damaged", "lacking"), ["ab", "ba"])
+@pytest.mark.parametrize("asked", ["move", "drain", "shrink"])
+def test_a_replica_that_lacks_a_snapshot_is_no_good_copy_of_it(asked, damaged, lacking):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.run("ab")
+    cluster.change_replica(damaged, has_damage=True)
+    assert "only good copy" in decide(cluster, lacking=(lacking,)).why
+
+
+def test_a_lacking_snapshot_holds_no_drain_up_without_damage():
+    cluster = leaving_while_c_is_down("drain")
+    cluster.run("ab")
+    assert decide(cluster, lacking=("a", "b")).move.is_replacement
+
+
 def test_a_shrink_that_waits_for_a_closed_replica_advises_no_rebuild():
     cluster = Cluster().create("abc")
     set_replicas(cluster, 2)
@@ -382,6 +397,8 @@ def leaving_while_c_is_down(asked):
     cluster = Cluster().create("abc")
     if asked == "move":
         move(cluster, "c", "d")
+    elif asked == "shrink":
+        set_replicas(cluster, 2)
     else:
         set_state(cluster, "c", NodeState.EVACUATED)
     cluster.silent_s["c"] = 100

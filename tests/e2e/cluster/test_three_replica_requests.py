@@ -25,6 +25,7 @@ from tests.support.listing import (
 from tests.support.nodes import Nodes
 from tests.support.small_disk import loop_device_on
 from tests.support.three_replicas import (
+    Roles,
     assert_backings_equal,
     backings_of,
     create_three,
@@ -221,6 +222,27 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_block_while_the_secondary_restar
 
     wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"])
     assert steps.read(wait_serving(nodes, "db"), "db") == content
+
+
+def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lacks(nodes):
+    ctl(nodes["alpha"], "create", "db", "4MiB", "replicas=2", "--nodes=alpha,beta")
+    primary = wait_serving(nodes, "db")
+    secondary = nodes["beta" if primary.name == "alpha" else "alpha"]
+    content = damage_all_but(secondary, nodes, Roles(primary, secondary, secondary))
+    secondary.stop()
+    primary.wait_volume(lambda v: not v["peers"][0]["in_sync"], "is alone", "db")
+    assert steps.read(primary, "db") != content
+    # The snapshot loses the damaged block, so no other node can copy it from the primary.
+    steps.write(primary, (0, 4 * MIB), volume="db")
+    ctl(primary, "set", "db", "replicas=3", "--background")
+    primary.wait_volume(lambda v: v["snapshots"]["missing"], "is not copied", "db")
+
+    ctl(primary, "set", "db", "replicas=2", "--background")
+    wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
+    secondary.start()
+
+    wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"])
+    assert steps.read(wait_serving(nodes, "db"), "db@first") == content
 
 
 def begin_slow_move(nodes):

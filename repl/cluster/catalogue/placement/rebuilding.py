@@ -78,6 +78,8 @@ class Primary:
     forks: groups.Forks = field(default_factory=dict)
     #: The other nodes for whose replicas it lists damage. Their own reports may not show that yet.
     damaged: tuple[str, ...] = ()
+    #: Those of itself and its peer that lack a snapshot, or may do so.
+    lacking: tuple[str, ...] = ()
 
 
 def decide(

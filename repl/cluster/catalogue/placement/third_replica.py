@@ -170,9 +170,12 @@ def why_needed(
 def _others_damaged(
     view: ClusterView, volume: VolumeEntry, leaving: str, primary: Primary
 ) -> Trouble | None:
-    """Return a trouble unless a replica that stays is known to have no damage."""
+    """Return a trouble unless the replicas that stay are known to have a good copy."""
     name = volume.name
-    if any(_is_sound(view, volume, each, primary) for each in _besides(volume, leaving)):
+    staying = _besides(volume, leaving)
+    sound = [each for each in staying if _is_sound(view, volume, each, primary)]
+    # A damaged snapshot is not copied, so a newer replica lacks it and reports no damage.
+    if sound == staying or any(each.node not in primary.lacking for each in sound):
         return None
     why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
     return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")

@@ -112,6 +112,17 @@ def damaged_nodes(status: VolumeStatus) -> tuple[str, ...]:
     return tuple(each["name"] for each in _linked(status) if _lists_damage(status, each["name"]))
 
 
+def lacking_nodes(status: VolumeStatus, node: str) -> tuple[str, ...]:
+    """Return those of `node` and its peer that lack a snapshot, or may do so."""
+    snapshots = status.get("snapshots")
+    if not snapshots or not snapshots["count"]:
+        return ()
+    nodes = [node] if snapshots["lacking_here"] else []
+    if snapshots["lacking_there"] != 0:  # null until the peer has listed its snapshots
+        nodes += [each["name"] for each in status["peers"][:1]]
+    return tuple(nodes)
+
+
 def _lists_damage(status: VolumeStatus, node: str) -> bool:
     if not (found := status.get("verify")):
         return False

@@ -236,6 +236,7 @@ class Reporter:
             standby=standbys.of_status(status.get("standby")),
             forks=services.group.unrecorded_forks(),
             damaged=replica_report.damaged_nodes(status),
+            lacking=replica_report.lacking_nodes(status, self._node),
         )
 
 
