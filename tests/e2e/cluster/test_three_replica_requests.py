@@ -224,7 +224,11 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_block_while_the_secondary_restar
     assert steps.read(wait_serving(nodes, "db"), "db") == content
 
 
-def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lacks(nodes):
+def grow_beside_a_damaged_snapshot(nodes):
+    """Add a replica while the only good copy of a snapshot is on a stopped secondary.
+
+    Return the primary, that secondary, and the snapshot's content.
+    """
     ctl(nodes["alpha"], "create", "db", "4MiB", "replicas=2", "--nodes=alpha,beta")
     primary = wait_serving(nodes, "db")
     secondary = nodes["beta" if primary.name == "alpha" else "alpha"]
@@ -236,7 +240,33 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lack
     steps.write(primary, (0, 4 * MIB), volume="db")
     ctl(primary, "set", "db", "replicas=3", "--background")
     primary.wait_volume(lambda v: v["snapshots"]["missing"], "is not copied", "db")
+    return primary, secondary, content
 
+
+def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_a_new_replica_takes_over(nodes):
+    primary, secondary, content = grow_beside_a_damaged_snapshot(nodes)
+    ctl(primary, "node", "drain", secondary.name, "--replicas", "--background")
+    try:
+        wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
+        primary.stop()
+        newest = wait_serving(nodes, "db")
+
+        def waits():
+            volume = listed(newest, "db")
+            assert secondary.name in volume["nodes"]
+            return volume["primary"] == newest.name and "only good copy" in str(volume)
+
+        wait_for(waits, DEADLINE_S, "the new primary waits")
+        nodes.start()
+        wait_listed(newest, "db", lambda v: secondary.name not in v["nodes"] and v["in_sync"])
+        assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+    finally:
+        nodes.start()
+        ctl(primary, "node", "resume", secondary.name)
+
+
+def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lacks(nodes):
+    primary, secondary, content = grow_beside_a_damaged_snapshot(nodes)
     ctl(primary, "set", "db", "replicas=2", "--background")
     wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
     secondary.start()

@@ -220,6 +220,9 @@ class Reporter:
         throttle = status.get("resync_order")
         outcome = services.trial_outcome
         trial = outcome if isinstance(outcome, bool) else _trouble_of(outcome, self._node)
+        lacking = replica_report.lacking_nodes(status, self._node)
+        if watch.lacks_beside_damage:
+            lacking += (self._node,)
         return Primary(
             self._node,
             report,
@@ -236,7 +239,7 @@ class Reporter:
             standby=standbys.of_status(status.get("standby")),
             forks=services.group.unrecorded_forks(),
             damaged=replica_report.damaged_nodes(status),
-            lacking=replica_report.lacking_nodes(status, self._node),
+            lacking=lacking,
         )
 
 

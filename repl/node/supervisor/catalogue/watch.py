@@ -27,6 +27,9 @@ class Watch:
         self.peer, self.move = Stall(), Stall()
         #: With three replicas: what `peer` is for a pair, by replica.
         self._absences: dict[PlacedReplica, Stall] = {}
+        #: This replica lacks a snapshot, and another has had damage meanwhile. The status shows
+        #: such a lack only while a node with that snapshot is connected.
+        self.lacks_beside_damage = False
         self.homing = Homing()
         #: What keeps its primary from starting or ending a move or a rebuild.
         self.rebuild_trouble: Trouble | None = None
@@ -55,6 +58,8 @@ class Watch:
             self.peer, self._replicas = Stall(), entry.replicas
         self.peer.observe(now_s, -peer["out_of_sync_bytes"] if _follows(peer) else None)
         self._observe_absences(view, entry, status, report)
+        has_damage = any(each and each.has_damage for each in reports.values())
+        self._observe_lack(status, has_damage=has_damage)
 
         newcomer_id = entry.move.newcomer.id if entry.move and report.is_serving else 0
         if newcomer_id != self._newcomer_id:
@@ -97,6 +102,13 @@ class Watch:
             result = -link["out_of_sync_bytes"] if link and _follows(link) else None
             self._absences[replica] = stall or Stall()
             self._absences[replica].observe(time.monotonic(), result)
+
+    def _observe_lack(self, status: VolumeStatus, *, has_damage: bool) -> None:
+        snapshots = status.get("snapshots")
+        if snapshots and snapshots["lacking_here"]:
+            self.lacks_beside_damage |= has_damage
+        elif is_in_sync(status) and not (snapshots and snapshots["lacking_there"] is None):
+            self.lacks_beside_damage = False
 
     def has_lasted(self, hindrance: str) -> bool:
         """Note what holds the volume up now, or "". Return whether waiting has not removed that."""
