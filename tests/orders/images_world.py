@@ -66,6 +66,7 @@ class ImageReplica(Replica):
             status["peers"][0] |= {"phase": "idle", "last_handshake": {"rule": "both-fresh"}}
         summary = {"count": len(self._snapshots()), "newest_s": self.world.snapshots_taken}
         summary |= {"used_bytes": 0, "fetching": None, "damaged": 0, "lacking_here": 0}
+        summary["lacking_there"] = 0
         summary["rollback"] = {"restoring": True, "problem": None} if self.ticket else None
         return status | {"serving": self.is_primary and not self.ticket, "snapshots": summary}
 

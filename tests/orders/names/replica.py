@@ -129,6 +129,7 @@ class NamedReplica(Replica):
             "fetching": None,
             "damaged": 0,
             "lacking_here": 0,
+            "lacking_there": 0,
             "rollback": {"restoring": True, "problem": None} if self.restoring else None,
         }
 
