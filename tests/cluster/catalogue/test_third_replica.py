@@ -350,6 +350,14 @@ def test_a_replica_that_lacks_a_snapshot_is_no_good_copy_of_it(asked, damaged, l
     assert "only good copy" in decide(cluster, lacking=(lacking,)).why
 
 
+@pytest.mark.parametrize("asked", ["move", "drain", "shrink"])
+def test_a_primary_with_an_unverified_snapshot_is_no_good_copy_of_it(asked):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.run("ab")
+    assert "only good copy" in decide(cluster, has_unverified=True, lacking=("b",)).why
+    assert not isinstance(decide(cluster, has_unverified=True), Trouble)
+
+
 def test_a_lacking_snapshot_holds_no_drain_up_without_damage():
     cluster = leaving_while_c_is_down("drain")
     cluster.run("ab")

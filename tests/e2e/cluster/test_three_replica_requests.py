@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from tests.e2e.snapshots import steps
+from tests.support import libnbd
 from tests.support.attached import own_mounts
 from tests.support.daemon import MIB, wait_for
 from tests.support.ledger import Ledger
@@ -273,6 +274,46 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lack
 
     wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"])
     assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+
+
+def damage_saved_block(node, block):
+    """Change the copy of a block that the node's snapshots have saved."""
+    (path,) = (each for each in node.state_dir.rglob("*.delta") if block in each.read_bytes())
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"rot", path.read_bytes().index(block))
+        os.fsync(file.fileno())
+
+
+def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_restarts(nodes):
+    ctl(nodes["alpha"], "create", "db", "4MiB", "replicas=2", "--nodes=alpha,beta")
+    primary = wait_serving(nodes, "db")
+    secondary = nodes["beta" if primary.name == "alpha" else "alpha"]
+    content = steps.write(primary, (0, 4 * MIB), volume="db")
+    ctl(primary, "snapshot", "create", "db", "first")
+    steps.write(primary, (0, 4096), volume="db")
+    secondary.stop()
+    damage_saved_block(primary, content[:4096])
+    with pytest.raises(libnbd.load().Error):
+        steps.read(primary, "db@first")
+
+    ctl(primary, "node", "drain", secondary.name, "--replicas", "--background")
+    try:
+        wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
+        primary.stop()
+        primary.start()
+
+        def waits():
+            volume = listed(primary, "db")
+            assert secondary.name in volume["nodes"]
+            return "has an unverified snapshot" in str(volume)
+
+        wait_for(waits, DEADLINE_S, "it still waits")
+        secondary.start()
+        wait_listed(primary, "db", lambda v: secondary.name not in v["nodes"] and v["in_sync"])
+        assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+    finally:
+        nodes.start()
+        ctl(primary, "node", "resume", secondary.name)
 
 
 def begin_slow_move(nodes):

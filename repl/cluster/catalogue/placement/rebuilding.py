@@ -80,6 +80,13 @@ class Primary:
     damaged: tuple[str, ...] = ()
     #: Those of itself and its peer that lack a snapshot, or may do so.
     lacking: tuple[str, ...] = ()
+    #: It has yet to compare a snapshot with another replica's, or to replace it.
+    has_unverified: bool = False
+
+    @property
+    def may_have_damage(self) -> bool:
+        """Whether it may need a good copy. After a restart, a damaged snapshot is unverified."""
+        return self.report.has_damage or self.has_unverified
 
 
 def decide(
@@ -99,8 +106,9 @@ def decide(
     if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
         return find_second(view, volume, other, primary, random_id)
     if is_lost(view, volume, other, primary):
-        awaited = awaits_good_copy(view, volume, other, primary) if report.has_damage else None
-        return awaited or replace_lost(view, volume, other, primary, random_id)
+        if primary.may_have_damage and (trouble := awaits_good_copy(view, volume, other, primary)):
+            return trouble
+        return replace_lost(view, volume, other, primary, random_id)
     if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
         return replace(volume, setbacks=tuple(s for s in volume.setbacks if not s.is_replacement))
     leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
@@ -191,7 +199,9 @@ def _go_on(
     if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
     if not move.is_replacement and is_lost(view, volume, leaving, primary):
-        if report.has_damage and (trouble := awaits_good_copy(view, volume, leaving, primary)):
+        if primary.may_have_damage and (
+            trouble := awaits_good_copy(view, volume, leaving, primary)
+        ):
             return trouble
         return replace(volume, move=replace(move, is_replacement=True))
     if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
@@ -218,7 +228,9 @@ def awaits_good_copy(
     away_s = max(primary.peer.lost_s, view.silent_s.get(node, 0.0))
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None
-    why = f"{name} has damage, and {node} may have the only good copy but is not in sync"
+    is_only_unverified = primary.has_unverified and not primary.report.has_damage
+    flaw = "an unverified snapshot" if is_only_unverified else "damage"
+    why = f"{name} has {flaw}, and {node} may have the only good copy but is not in sync"
     advice = Advice(Step("bring that back", node=node))
     if not view.is_up(node):
         advice += Step(f"or, if {node} is gone for good", f"replctl node remove {node}")

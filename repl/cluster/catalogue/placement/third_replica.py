@@ -189,7 +189,7 @@ def _is_sound(
     if node in primary.damaged:
         return False
     if node == primary.node:
-        return not primary.report.has_damage
+        return not primary.may_have_damage
     report = view.report_of(volume.name, replica)
     # A replica that is not open yet reports no damage, whatever it has.
     return report is not None and node in report.three.in_sync and not report.has_damage

@@ -123,6 +123,12 @@ def lacking_nodes(status: VolumeStatus, node: str) -> tuple[str, ...]:
     return tuple(nodes)
 
 
+def has_unverified(status: VolumeStatus) -> bool:
+    """Return whether the replica has a snapshot that only another replica can confirm."""
+    snapshots = status.get("snapshots")
+    return bool(snapshots and snapshots.get("doubted"))
+
+
 def _lists_damage(status: VolumeStatus, node: str) -> bool:
     if not (found := status.get("verify")):
         return False
