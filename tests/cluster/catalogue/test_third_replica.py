@@ -7,14 +7,15 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model import keys
-from repl.cluster.catalogue.model.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.entries import DrainedDisk, NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import DiskReport
 from repl.cluster.catalogue.placement import handovers, third_replica
 from repl.cluster.catalogue.placement.handovers import Exchange, Switch
 from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import effects, orders
 from repl.messages.errors import Refused
-from tests.cluster.catalogue.three import Cluster
+from tests.cluster.catalogue.three import GIB, Cluster
 
 REPLACE_AFTER_S = 1800
 
@@ -398,6 +399,42 @@ def test_a_drain_beside_damage_waits_for_its_node_before_the_move_has_begun():
     assert "only good copy" in step_with_damage(cluster, "ab").why
     cluster.silent_s["c"] = REPLACE_AFTER_S
     assert step_with_damage(cluster, "ab").move.is_replacement
+
+
+def draining_in_place():
+    """Return a cluster in which c is to build its replica anew on its second disk."""
+    cluster = Cluster("abc").create("abc")
+    folder = cluster.volume.replica_on("c").folder
+    disks = [DiskReport(each, capacity_bytes=10 * GIB) for each in (folder, "/two")]
+    cluster.change_report("c", disks=tuple(disks))
+    cluster.write(orders.set_disk(cluster.view, "c", folder, DrainedDisk(folder, is_in_place=True)))
+    return cluster
+
+
+def test_a_drain_in_place_does_not_begin_while_the_good_copy_is_stopped():
+    cluster = draining_in_place()
+    cluster.run("ab")
+    cluster.change_replica("b", has_damage=True)
+    cluster.change_replica("c", trouble=Trouble("VOLUME_STOPPED", "it is stopped"))
+    assert "has stopped db on c" in decide(cluster, lacking=("a",)).why
+    assert decide(cluster).relocation.leaving == "c"
+
+
+def test_a_drain_in_place_is_put_off_if_the_good_copy_cannot_be_opened():
+    cluster = draining_in_place()
+    assert step(cluster, "abc").relocation
+    cluster.run("ab")
+    cluster.change_replica("b", has_damage=True)
+    cluster.change_replica("c", is_closed=True)
+    assert decide(cluster) is None
+    assert decide(cluster, lacking=("a",)).relocation is None
+
+    cluster.run("ab")
+    cluster.change_replica("b", has_damage=True)
+    cluster.change_replica("c", is_closed=True)
+    assert "only good copy" in decide(cluster, lacking=("a",)).why
+    absences = {"c": Stall(REPLACE_AFTER_S, REPLACE_AFTER_S)}
+    assert decide(cluster, lacking=("a",), absences=absences).relocation.is_replacement
 
 
 def leaving_while_c_is_down(asked):

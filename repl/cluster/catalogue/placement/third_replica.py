@@ -118,6 +118,8 @@ def _maintain(
     leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
     for node in leaving:
         if may_leave(volume, node, primary.report):
+            if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
+                return trouble
             return rebuilding.begin_move(view, volume, node, random_id, is_replacement=False)
     if leaving:
         return _awaits_staying(view, volume, leaving[0], primary)
@@ -356,6 +358,11 @@ def _watch_relocation(
     if is_broken:
         return None
     if _is_another_lost(view, volume, node, primary):
+        return replace(volume, relocation=None)
+    old = _replica_on(volume, node)
+    own = view.report_of(volume.name, old)
+    # Its node gives up a closed replica without comparing the snapshots.
+    if own is not None and own.is_closed and _awaits_good_copy(view, volume, old, primary):
         return replace(volume, relocation=None)
     return _awaits_staying(view, volume, node, primary)
 
