@@ -359,6 +359,28 @@ def test_a_primary_with_an_unverified_snapshot_is_no_good_copy_of_it(asked):
     assert not isinstance(decide(cluster, has_unverified=True), Trouble)
 
 
+@pytest.mark.parametrize("silent_s", [0, 100])
+@pytest.mark.parametrize("asked", ["move", "drain", "shrink"])
+def test_the_wait_lasts_until_the_primary_has_fetched_what_it_lacked_beside_damage(asked, silent_s):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.silent_s["c"] = silent_s
+    cluster.run("ab")
+    known = {"lacking": ("a",), "lacks_beside_damage": True}
+    assert "only good copy" in decide(cluster, **known).why
+    assert "only good copy" in decide(cluster, **known, absences={"c": Stall()}).why
+    cluster.silent_s["c"] = REPLACE_AFTER_S
+    assert isinstance(decide(cluster, **known), VolumeEntry)
+
+
+def test_a_lack_beside_former_damage_does_not_bring_an_excluded_replica_back():
+    cluster = Cluster().create("abc")
+    move(cluster, "c", "d")
+    for named in ("abc", "ab"):
+        cluster.run(named)
+        decide(cluster, lacking=("a",), lacks_beside_damage=True)
+        assert cluster.volume.excluded == "c"
+
+
 def test_a_lacking_snapshot_holds_no_drain_up_without_damage():
     cluster = leaving_while_c_is_down("drain")
     cluster.run("ab")

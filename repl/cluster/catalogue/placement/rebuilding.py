@@ -80,6 +80,8 @@ class Primary:
     damaged: tuple[str, ...] = ()
     #: Those of itself and its peer that lack a snapshot, or may do so.
     lacking: tuple[str, ...] = ()
+    #: It lacks a snapshot, and another replica has had damage meanwhile.
+    lacks_beside_damage: bool = False
     #: It has yet to compare a snapshot with another replica's, or to replace it.
     has_unverified: bool = False
 

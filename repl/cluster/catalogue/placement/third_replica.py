@@ -263,7 +263,9 @@ def _awaits_good_copy(
     if node in three.in_sync or (move and move.newcomer.node in three.members):
         return None
     damaged = _others_damaged(view, volume, node, primary)
-    if damaged is None:
+    # A restart makes a replica forget a snapshot's damage until the primary's fetch meets it again.
+    is_unproven = primary.lacks_beside_damage and not volume.excluded
+    if damaged is None and not is_unproven:
         return None
     for other in _besides(volume, node):
         is_lost = _is_lost(view, volume, other, primary)
@@ -273,7 +275,7 @@ def _awaits_good_copy(
     toward = _toward(primary, node)
     awaited = rebuilding.awaits_good_copy(view, volume, leaving, toward)
     is_catching_up = view.is_up(node) and not (volume.excluded or toward.peer.still_s)
-    return damaged if awaited and is_catching_up else awaited
+    return damaged if damaged and awaited and is_catching_up else awaited
 
 
 def _has_time_left(

@@ -240,6 +240,7 @@ class Reporter:
             forks=services.group.unrecorded_forks(),
             damaged=replica_report.damaged_nodes(status),
             lacking=lacking,
+            lacks_beside_damage=watch.lacks_beside_damage,
             has_unverified=replica_report.has_unverified(status),
         )
 
