@@ -273,7 +273,10 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lack
     secondary.start()
 
     wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"])
-    assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+    serving = wait_serving(nodes, "db")
+    # The new replica may be the primary by now, and still be fetching the snapshot.
+    wait_for(lambda: serving.name in steps.holders(serving, "db").get("first", ()), DEADLINE_S)
+    assert steps.read(serving, "db@first") == content
 
 
 def damage_saved_block(node, block):
