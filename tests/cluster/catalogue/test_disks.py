@@ -7,14 +7,20 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue.model import encoding
-from repl.cluster.catalogue.model.entries import DrainedDisk, PlacedReplica, Retired, Trouble
+from repl.cluster.catalogue.model.entries import (
+    DrainedDisk,
+    NodeEntry,
+    PlacedReplica,
+    Retired,
+    Trouble,
+)
 from repl.cluster.catalogue.model.reports import ClusterView, DiskReport
 from repl.cluster.catalogue.placement import placement, rebuilding
 from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import orders
 from repl.messages.errors import Refused
 from repl.node.supervisor.catalogue.reporting import with_one_disk
-from tests.cluster.catalogue.test_unusable import BROKEN, Scene
+from tests.cluster.catalogue.test_unusable import BROKEN, EARLY, Scene
 
 MIB = 1 << 20
 OWN, OTHER = DiskReport("/srv", "ok", 1, 10 * MIB), DiskReport("/two", "ok", 2, 5 * MIB)
@@ -124,3 +130,51 @@ def test_a_replica_that_returns_is_not_built_anew():
     scene.decide()
     scene.states["a"]["is_in_sync"] = True
     assert scene.decide(Stall()) is True and scene.volume.relocation is None
+
+
+def relocating(asked):
+    """Return a pair whose replica on b was in sync when it was asked to go to /two."""
+    scene = Pair(OWN, OTHER)
+    scene.states["a"]["is_in_sync"] = True
+    if asked == "drain":
+        scene.drain(is_in_place=True)
+        scene.decide(Stall())
+    else:
+        scene.volume = orders.move(scene.view, scene.volume, "b", "b", "", scene.random_id, "/two")
+    assert not scene.volume.relocation.is_replacement
+    scene.states["a"]["is_in_sync"] = False
+    return scene
+
+
+@pytest.mark.parametrize("asked", ["move", "drain"])
+@pytest.mark.parametrize("fault", ["is_closed", "has_failed"])
+def test_a_relocation_becomes_a_rebuild_at_once_if_its_replica_breaks(asked, fault):
+    scene = relocating(asked)
+    scene.states["b"] = {fault: True}
+    assert scene.decide(EARLY) is True
+    assert scene.volume.relocation.is_replacement
+    assert scene.decide(EARLY) is False
+
+
+@pytest.mark.parametrize("asked", ["move", "drain"])
+def test_a_relocation_is_called_off_if_the_good_copy_cannot_be_opened(asked):
+    scene = relocating(asked)
+    scene.states["b"] = {"is_closed": True}
+    for _look in range(2):
+        scene.decide(EARLY, has_unverified=True)
+        assert scene.volume.relocation is None
+
+
+def test_a_relocation_stays_a_move_while_its_replica_is_only_out_of_sync():
+    scene = relocating("drain")
+    assert scene.decide() is False
+
+
+def test_a_drain_in_place_beside_a_damaged_primary_leaves_a_failed_replica_to_a_spare():
+    scene = relocating("drain")
+    scene.nodes["c"] = NodeEntry("c", "c:7790")
+    scene.states["a"]["has_damage"] = True
+    scene.states["b"] = {"has_failed": True}
+    for _look in range(2):
+        assert scene.decide(EARLY) is True
+    assert scene.volume.move.newcomer.node == "c"

@@ -442,13 +442,21 @@ def test_a_drain_in_place_does_not_begin_while_the_good_copy_is_stopped():
     assert decide(cluster).relocation.leaving == "c"
 
 
+def test_a_drain_in_place_becomes_a_rebuild_if_a_closed_replica_is_not_needed():
+    cluster = draining_in_place()
+    assert not step(cluster, "abc").relocation.is_replacement
+    cluster.run("ab")
+    cluster.change_replica("b", has_damage=True)
+    cluster.change_replica("c", is_closed=True)
+    assert decide(cluster).relocation.is_replacement
+
+
 def test_a_drain_in_place_is_put_off_if_the_good_copy_cannot_be_opened():
     cluster = draining_in_place()
     assert step(cluster, "abc").relocation
     cluster.run("ab")
     cluster.change_replica("b", has_damage=True)
     cluster.change_replica("c", is_closed=True)
-    assert decide(cluster) is None
     assert decide(cluster, lacking=("a",)).relocation is None
 
     cluster.run("ab")

@@ -10,6 +10,7 @@ from repl.api.cluster_commands import ClusterDelete, ClusterMove
 from repl.messages.errors import ReplError
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_disks import add_disks, backing_on
+from tests.e2e.cluster.test_three_replica_requests import damage_saved_block
 from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
 from tests.e2e.snapshots import steps
 from tests.support import libnbd
@@ -146,6 +147,36 @@ def test_a_snapshot_that_gets_an_only_copy_after_the_request_stops_the_removal(p
     assert backing_on(alpha) == old and holders(alpha) == {"monday": ["alpha"]}
     follow(pair, advice, 2)
     assert backing_on(alpha) != old
+
+
+def test_a_drain_within_a_node_keeps_the_only_good_copy_while_that_cannot_be_opened(pair):
+    alpha, beta = pair
+    old = backing_on(alpha)
+    content = steps.write(alpha, (0, 4096), volume="db")
+    ctl(alpha, "snapshot", "create", "db", "monday")
+    steps.write(alpha, (0, 4096), volume="db")
+    damage_saved_block(beta, content[:4096])
+    # The client keeps the drain from ending before the damage is known.
+    with steps.connected(alpha, "db"):
+        ctl(beta, "disk", "drain", "alpha", str(old.parent), "--in-place", "--background")
+        wait_listed(beta, "db", lambda volume: volume["move"])
+        ctl(alpha, "verify", "db", exit_status=10)
+    wait_listed(beta, "db", lambda volume: volume["primary"] == "beta")
+    ctl(alpha, "volume", "stop", "db")
+    with pytest.raises(libnbd.load().Error):
+        steps.read(beta, "db@monday")
+    beta.stop()
+    beta.start()
+    wait_for(lambda: beta.volume("db")["serving"], deadline_s=60)
+
+    hidden = old.rename(old.with_suffix(".hidden"))
+    assert code_of(alpha, "volume", "start", "db") == "BACKING_MISSING"
+    wait_listed(beta, "db", lambda volume: "only good copy" in str(volume))
+    ctl(alpha, "volume", "stop", "db")
+    hidden.rename(old)
+    ctl(alpha, "volume", "start", "db")
+    wait_for(lambda: backing_on(alpha) != old, deadline_s=60)
+    assert steps.read(beta, "db@monday")[:4096] == content[:4096]
 
 
 def test_dry_runs_name_the_losses_refuse_like_the_request_and_change_nothing():

@@ -254,12 +254,30 @@ def _watch_relocation(
     is_broken = relocation.is_replacement and node != primary.node and not primary.report.is_in_sync
     if not is_relocation_due(view, volume, relocation, is_broken=is_broken):
         return replace(volume, relocation=None)
+    other = next(each for each in volume.replicas if each.node != primary.node)
     if node != primary.node:
-        return None
-    other = next(each for each in volume.replicas if each.node != node)
+        if is_broken or not is_lost(view, volume, other, primary):
+            return None
+        if primary.may_have_damage and awaits_good_copy(view, volume, other, primary):
+            return replace(volume, relocation=None)
+        return relocate_lost(view, volume, other, primary)
     if is_lost(view, volume, other, primary):
         return replace(volume, relocation=None)
     return awaits_peer(view, volume, other, primary)
+
+
+def relocate_lost(
+    view: ClusterView, volume: VolumeEntry, lost: PlacedReplica, primary: Primary
+) -> VolumeEntry | None:
+    """Make a rebuild of a broken replica's relocation, so that its node compares no snapshots."""
+    assert volume.relocation is not None
+    if primary.report.has_damage:
+        # No node relocates beside a damaged primary, so this would keep a spare from its use.
+        return replace(volume, relocation=None)
+    own = view.report_of(volume.name, lost)
+    if own is None or not own.is_unusable:
+        return None
+    return replace(volume, relocation=replace(volume.relocation, is_replacement=True))
 
 
 def is_relocation_due(
@@ -411,7 +429,7 @@ def is_lost(
 
 def _is_to_leave(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> bool:
     """Return whether an operator has asked to take this replica from its node."""
-    move = volume.move
+    move = volume.move or volume.relocation
     is_ordered = move is not None and move.is_ordered and move.leaving == replica.node
     return is_ordered or view.is_unwanted(replica)
 
@@ -555,7 +573,12 @@ def begin_move(
     old = next(each for each in volume.replicas if each.node == leaving)
     disk, drain = placement.disk_in_place(view, volume, old), view.drain_of(leaving, old.folder)
     is_broken = is_replacement and (r := view.report_of(volume.name, old)) and r.is_unusable
-    if disk and ((is_broken and not able) or (drain is not None and drain.is_in_place)):
+    is_in_place = drain is not None and drain.is_in_place
+    # No node relocates beside a damaged primary, and a rebuild must not wait for that.
+    has_damage = any(each.has_damage for each in view.serving_reports(volume).values())
+    if is_replacement and able and has_damage:
+        is_in_place = False
+    if disk and ((is_broken and not able) or is_in_place):
         if _count_filling(view, leaving) >= MOVES_PER_NODE_MAX:
             return None
         newcomer = placement.new_replica(view, volume, leaving, "", random_id, disk)

@@ -363,9 +363,12 @@ def _watch_relocation(
         return replace(volume, relocation=None)
     old = _replica_on(volume, node)
     own = view.report_of(volume.name, old)
-    # Its node gives up a closed replica without comparing the snapshots.
-    if own is not None and own.is_closed and _awaits_good_copy(view, volume, old, primary):
+    is_lost = _is_lost(view, volume, old, primary)
+    is_closed = own is not None and own.is_closed
+    if (is_lost or is_closed) and _awaits_good_copy(view, volume, old, primary):
         return replace(volume, relocation=None)
+    if is_lost:
+        return rebuilding.relocate_lost(view, volume, old, primary)
     return _awaits_staying(view, volume, node, primary)
 
 

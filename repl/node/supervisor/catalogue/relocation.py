@@ -37,11 +37,18 @@ async def relocate(
     name, node = entry.name, entry.relocation.leaving
     others = [each for each in entry.nodes if each != node]
     what, advice = f"{name} stays on its disk on {node}.", f"replctl status {name}"
-    if not live.source_of(await inquiry.answers(entry, others)):
+    source = live.source_of(await inquiry.answers(entry, others))
+    if not source:
         why = f"{' or '.join(others)} does not serve it from an undamaged replica"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
-    # A stopped replica lists nothing, so this list also serves the check after the stop.
     is_usable = await _is_usable(entry, node, inquiry)
+    # Only the primary knows whether a broken replica may have the only good copy. One without
+    # checked reads never makes a rebuild of a relocation.
+    is_old_primary = bool(reconciler.copy.view().lacking_read_checks([source]))
+    if not (is_usable or entry.relocation.is_replacement or is_old_primary):
+        why = f"the replica there cannot be used, and {source} has not given it up yet"
+        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    # A stopped replica lists nothing, so this list also serves the check after the stop.
     own = await inquiry.snapshots(entry, node) if is_usable else None
     if is_usable:
         await _require_redundancy(entry, node, inquiry)
@@ -67,7 +74,7 @@ async def relocate(
 
 
 async def _is_usable(entry: VolumeEntry, node: str, inquiry: Inquiry) -> bool:
-    """Return False for a broken replica. Its snapshots cannot be read, and must not delay this."""
+    """Return False for a broken replica. Its snapshots cannot be read, and delay no rebuild."""
     answer = (await inquiry.answers(entry, [node]))[node]
     return answer is None or (answer.report is not None and not answer.report.is_unusable)
 
