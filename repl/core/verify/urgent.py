@@ -76,13 +76,22 @@ class Urgent:
 
         def on_checked(outcome: PieceOutcome) -> None:
             seen = outcome.seen
-            if seen is None or span_bytes(outcome.lost) == seen.end - seen.start:
+            is_short = seen is not None and seen.end - seen.start < pieces.PIECE_BYTES
+            if _has_readable_block(outcome) or not (seen and is_short and seen.start):
+                conclude(outcome, outcome)
+            else:
+                # The volume's last piece may be a single block, which says nothing of the disk.
+                before = seen.start - pieces.PIECE_BYTES, pieces.PIECE_BYTES
+                self._check(before, Aim(), partial(conclude, outcome), waits=True)
+
+        def conclude(outcome: PieceOutcome, of_disk: PieceOutcome) -> None:
+            if outcome.seen is None or not _has_readable_block(of_disk):
                 left.clear()
             else:
                 # During a resync, the check says nothing of the other blocks' differences.
                 for span in outcome.lost:
                     if not self._can_member_take_over(span):
-                        self._on_seen(seen.within(span))
+                        self._on_seen(outcome.seen.within(span))
             check_next()
 
         def check_next() -> None:
@@ -411,3 +420,8 @@ def _together(first: PieceOutcome, second: PieceOutcome, aim: Aim) -> PieceOutco
         second.patches = first.patches + second.patches
     # No block counts as lost before both replicas have answered.
     return second if first.is_complete or _is_supplied(second, aim) else first
+
+
+def _has_readable_block(outcome: PieceOutcome) -> bool:
+    seen = outcome.seen
+    return seen is not None and span_bytes(outcome.lost) < seen.end - seen.start

@@ -34,10 +34,10 @@ WITHOUT_DIGESTS = VolumeSpec("r0", SMALL_BYTES, ("digests = false",))
 HUGE = VolumeSpec("r0", 2 << 40)
 
 
-def block_on(node: Node, export: str = "r0") -> bytes | None:
-    """Return what a client reads at `AT`, or None if the read fails."""
+def block_on(node: Node, export: str = "r0", at: int = AT) -> bytes | None:
+    """Return what a client reads at `at`, or None if the read fails."""
     with contextlib.suppress(libnbd.load().Error), steps.connected(node, export) as handle:
-        return bytes(handle.pread(BLOCK, AT))
+        return bytes(handle.pread(BLOCK, at))
     return None
 
 
@@ -73,6 +73,23 @@ def test_the_peer_does_not_serve_its_older_block_after_a_switch() -> None:
         pair.alpha.ctl_ok("demote", "r0")
         pair.beta.promote()
         assert block_on(pair.beta) in (None, written)
+
+
+def test_a_bad_sector_in_a_short_last_piece_does_not_fail_the_only_replica() -> None:
+    volume = VolumeSpec("r0", SMALL_BYTES + BLOCK)
+    with Pair.make((volume,)) as pair, FailingDisk.make(pair.folder / "disk") as disk:
+        alpha = pair.alpha
+        alpha.disk_folder = disk.mount
+        alpha.write_config()
+        try:
+            pair.start_in_sync(primary=alpha)
+            pair.beta.stop()
+            steps.write(alpha, (SMALL_BYTES, BLOCK))
+            disk.spoil(range(SMALL_BYTES, SMALL_BYTES + 512))
+            assert block_on(alpha, at=SMALL_BYTES) is None
+            assert not has_failed(alpha.volume())
+        finally:
+            alpha.clean_up()
 
 
 def leave_out_a_block(pair: Pair) -> bytes:
