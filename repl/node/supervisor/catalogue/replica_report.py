@@ -126,6 +126,7 @@ def lacking_nodes(status: VolumeStatus, node: str) -> tuple[str, ...]:
 def has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica has a snapshot that only another replica can confirm."""
     snapshots = status.get("snapshots")
+    # "doubted" is the released JSON key for the number of unverified snapshots.
     return bool(snapshots and snapshots.get("doubted"))
 
 
