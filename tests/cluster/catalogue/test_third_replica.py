@@ -8,7 +8,7 @@ import pytest
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import DrainedDisk, NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.model.reports import DiskReport
+from repl.cluster.catalogue.model.reports import READ_CHECK_LEVEL, DiskReport
 from repl.cluster.catalogue.placement import handovers, third_replica
 from repl.cluster.catalogue.placement.handovers import Exchange, Switch
 from repl.cluster.catalogue.placement.rebuilding import Primary
@@ -321,6 +321,42 @@ def test_a_shrink_beside_damage_gives_a_node_that_is_down_the_usual_time():
     assert "only good copy" in step_with_damage(cluster, "ab").why
     cluster.silent_s["c"] = REPLACE_AFTER_S
     assert step_with_damage(cluster, "ab").excluded == "c"
+    assert step_with_damage(cluster, "ab").nodes == ("a", "b")
+
+
+@pytest.mark.parametrize("silent_s", [0, 100])
+def test_a_shrink_takes_the_excluded_replica_back_if_both_others_turn_out_damaged(silent_s):
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    assert step(cluster, "abc").excluded == "c"
+    cluster.silent_s["c"] = silent_s
+    step_with_damage(cluster, "ab")
+    assert (cluster.volume.excluded, cluster.volume.retired) == ("", ())
+    step_with_damage(cluster, "ab")
+    assert (cluster.volume.excluded, cluster.volume.retired) == ("", ())
+
+
+def test_a_damaged_primary_does_not_switch_for_a_shrink_until_it_may_leave():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.run("ab")
+    cluster.change_replica("a", has_damage=True)
+    assert handover(cluster) is None
+    cluster.run("abc")
+    cluster.change_replica("a", has_damage=True)
+    assert handover(cluster) == Switch("b")
+
+
+def test_an_old_replica_does_not_count_as_undamaged_beside_a_damaged_primary():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.silent_s["c"] = 100
+    cluster.run("ab")
+    cluster.change_replica("a", has_damage=True)
+    cluster.change_report("b", feature_level=READ_CHECK_LEVEL - 1)
+    assert "only good copy" in decide(cluster).why
+    cluster.change_replica("a", has_damage=False)
+    assert decide(cluster).excluded == "c"
 
 
 def test_a_shrink_does_not_take_the_report_of_a_starting_replica_for_proof_of_no_damage():

@@ -89,5 +89,7 @@ def _leaving(view: ClusterView, volume: VolumeEntry, report: ReplicaReport) -> s
     if (move := volume.move or volume.relocation) is not None:
         return "" if move.is_cancelled else move.leaving
     if volume.is_shrinking and report.is_serving:
-        return third_replica.surplus(view, volume, report)
+        node = third_replica.surplus(view, volume, report)
+        # The choice may change while another replica is away, and so may what a new primary knows.
+        return node if third_replica.may_leave(volume, node, report) else ""
     return ""

@@ -192,6 +192,9 @@ def _is_sound(
         return False
     if node == primary.node:
         return not primary.may_have_damage
+    # A release without checked reads may not report the damage that a read has found in a snapshot.
+    if primary.may_have_damage and view.lacking_read_checks([node]):
+        return False
     report = view.report_of(volume.name, replica)
     # A replica that is not open yet reports no damage, whatever it has.
     return report is not None and node in report.three.in_sync and not report.has_damage
@@ -421,9 +424,9 @@ def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decisio
         return replace(volume, excluded="") if volume.excluded else trouble
     if not is_spare:
         return None  # an exchange is due
+    if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
+        return replace(volume, excluded="") if volume.excluded else trouble
     if not volume.excluded:
-        if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
-            return trouble
         return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
     if not is_released(node, report):
         return None

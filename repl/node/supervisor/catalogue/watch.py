@@ -87,14 +87,14 @@ class Watch:
         if not (entry.has_three and report.is_serving):
             return
         links = {each["name"]: each for each in other_replicas(status)}
-        is_rebuild = entry.move is not None and entry.move.is_replacement
+        is_planned_move = entry.move is not None and not entry.move.is_replacement
         for replica in entry.replicas:
             node = replica.node
             link = links.get(node)
             theirs = view.report_of(entry.name, replica)
             is_disconnected = link is not None and link.get("enabled") is False
             is_held_back = theirs is not None and (theirs.is_held_back or is_disconnected)
-            is_sent_away = node == entry.excluded and not is_rebuild
+            is_sent_away = node == entry.excluded and is_planned_move
             if node in report.three.in_sync or is_sent_away:
                 continue
             # The time for which an operator keeps a replica away does not add up.
