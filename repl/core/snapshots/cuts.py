@@ -77,6 +77,8 @@ class Cuts:
         self._snapshot: Snapshot | None = None
         self._answer: Awaited[str] = Awaited()
         self._followers_answer: Awaited[str] = Awaited()
+        #: The node that was the follower at the cut. It may be the secondary when it answers.
+        self._follower: Peer | None = None
 
     @property
     def is_running(self) -> bool:
@@ -256,7 +258,7 @@ class Cuts:
 
     def _ask_follower(self, snapshot: Snapshot) -> Callable[[], bool]:
         """Send CUT to a follower in sync. Return a test of whether its answer is no longer due."""
-        follower = self._volume.third
+        follower = self._follower = self._volume.third
         answer = self._followers_answer = Awaited()
         if follower is None or not follower.is_established:
             return lambda: True
@@ -278,9 +280,12 @@ class Cuts:
     def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle CUT_ANSWER."""
         snapshot_id, error = fields.number("id"), fields.text("error")
-        if self._snapshot is not None and self._snapshot.id == snapshot_id:
-            answer = self._followers_answer if peer.is_extra else self._answer
-            answer.set(error)
+        if self._snapshot is None or self._snapshot.id != snapshot_id:
+            return
+        if peer is self._follower:
+            self._followers_answer.set(error)
+        if not peer.is_extra:
+            self._answer.set(error)
 
     def _verdict(self, snapshot: Snapshot, error: str, answered: Awaited[str]) -> Verdict:
         volume, peer, name = self._volume, self._exchange.peer, snapshot.name

@@ -187,6 +187,19 @@ def a_cut_tells_its_own_id_although_a_replica_brings_a_namesake(three: Three) ->
     three.run(FETCH_S)
 
 
+@case
+def a_cut_ends_although_the_follower_becomes_the_secondary_before_it_answers(three: Three) -> None:
+    three.write(three.a)
+    three.c.snapshots.hangs_until_s = three.world.clock.now_s + 6.0
+    verdicts = seeds.take(three.a, "monday")
+    three.run(1.0)
+    leave(three, three.b)
+    three.until(lambda: verdicts)
+    assert verdicts[0].ok, verdicts[0]
+    come_back(three, three.b)
+    three.run(FETCH_S)
+
+
 def main(name: str) -> int:
     """Print the outcome as the simulator's `--json` does."""
     failures = []
