@@ -1,0 +1,140 @@
+"""No planned change of three replicas gives up the only good copy, whenever the damage is found.
+
+The replica on c is to leave. At each step of the change in turn, a and b turn out damaged.
+"""
+
+from __future__ import annotations
+
+import enum
+import itertools
+
+import pytest
+
+from repl.cluster.catalogue.model.entries import NodeState
+from repl.cluster.catalogue.placement.handovers import Exchange, Switch
+from tests.cluster.catalogue.test_third_replica import (
+    REPLACE_AFTER_S,
+    decide,
+    handover,
+    move,
+    set_replicas,
+    set_state,
+)
+from tests.cluster.catalogue.three import Cluster
+
+#: More than any change takes.
+STEPS = 12
+CHANGES = {
+    "move": lambda cluster: move(cluster, "c", "d"),
+    "drain": lambda cluster: set_state(cluster, "c", NodeState.EVACUATED),
+    "shrink": lambda cluster: set_replicas(cluster, 2),
+}
+
+
+class Fate(enum.Enum):
+    """What becomes of c when the damage is found."""
+
+    RUNS = enum.auto()
+    RESTARTS = enum.auto()
+    IS_DOWN = enum.auto()
+    IS_CLOSED = enum.auto()
+
+
+class Change:
+    """A planned change, with workers that follow the entry."""
+
+    def __init__(self, kind, roles):
+        self.cluster = Cluster().create(roles)
+        #: The primary, the secondary and the follower.
+        self.roles = list(roles)
+        self.absent = set()
+        self.fate = Fate.RUNS
+        self.is_damaged = False
+        CHANGES[kind](self.cluster)
+
+    @property
+    def is_over(self):
+        return bool(self.cluster.volume.retired)
+
+    def find_damage(self, fate):
+        self.is_damaged = True
+        self.fate = fate
+        if fate is not Fate.RUNS:
+            self.absent.add("c")
+        if fate is Fate.IS_DOWN:
+            self.cluster.silent_s["c"] = REPLACE_AFTER_S / 2
+
+    def run(self, steps):
+        for _step in range(steps):
+            if self.is_over:
+                return
+            self._follow_entry()
+            self._report()
+            decide(self.cluster)
+            self._hand_over()
+
+    def _follow_entry(self):
+        volume = self.cluster.volume
+        linked = list(volume.nodes_without(volume.excluded))
+        if volume.move and volume.excluded:
+            linked.append(volume.move.newcomer.node)
+        linked = [node for node in linked if node not in self.absent]
+        staying = [node for node in self.roles if node in linked]
+        # A node joins one step after another has left.
+        joining = [node for node in linked if node not in staying and staying == self.roles]
+        self.roles = staying + joining
+
+    def _report(self):
+        self.cluster.run("".join(self.roles))
+        for node in "ab":
+            self.cluster.change_replica(node, has_damage=self.is_damaged)
+        self.cluster.change_replica("c", is_closed=self.fate is Fate.IS_CLOSED)
+
+    def _hand_over(self):
+        if self.is_over or len(self.roles) < 2:
+            return
+        primary, secondary, *follower = self.roles
+        due = handover(self.cluster)
+        if isinstance(due, Switch):
+            self.roles = [secondary, primary, *follower]
+        elif isinstance(due, Exchange):
+            self.roles = [primary, *follower, secondary]
+
+
+def damaged_changes(kind, fate):
+    """Yield the change with each order of roles, and with the damage found at each of its steps."""
+    for roles in itertools.permutations("abc"):
+        for steps in range(STEPS):
+            change = Change(kind, "".join(roles))
+            change.run(steps)
+            if change.is_over:
+                break
+            change.find_damage(fate)
+            change.run(STEPS)
+            yield change
+
+
+each_change = pytest.mark.parametrize("kind", CHANGES)
+
+
+@each_change
+@pytest.mark.parametrize("fate", Fate)
+def test_the_only_good_copy_is_kept(kind, fate):
+    assert {"c" in each.cluster.volume.nodes for each in damaged_changes(kind, fate)} == {True}
+
+
+@each_change
+@pytest.mark.parametrize("fate", [Fate.RUNS, Fate.IS_DOWN, Fate.IS_CLOSED])
+def test_the_change_ends_once_the_damage_is_gone(kind, fate):
+    for change in damaged_changes(kind, fate):
+        change.is_damaged = False
+        change.run(STEPS)
+        assert change.is_over
+
+
+@each_change
+def test_the_change_ends_once_the_node_has_had_its_time(kind):
+    for change in damaged_changes(kind, Fate.IS_DOWN):
+        change.cluster.silent_s["c"] = REPLACE_AFTER_S
+        change.run(STEPS)
+        assert change.is_over
