@@ -12,6 +12,7 @@ import pytest
 
 from repl.cluster.catalogue.model.entries import NodeState
 from repl.cluster.catalogue.placement.handovers import Exchange, Switch
+from repl.cluster.catalogue.placement.stalls import Stall
 from tests.cluster.catalogue.test_third_replica import (
     REPLACE_AFTER_S,
     decide,
@@ -38,6 +39,9 @@ class Fate(enum.Enum):
     RESTARTS = enum.auto()
     IS_DOWN = enum.auto()
     IS_CLOSED = enum.auto()
+    #: It replicates, but has not reached etcd for `replace_after`.
+    LACKS_ETCD = enum.auto()
+    LACKS_ETCD_AND_RESTARTS = enum.auto()
 
 
 class Change:
@@ -48,6 +52,8 @@ class Change:
         #: The primary, the secondary and the follower.
         self.roles = list(roles)
         self.absent = set()
+        #: For how long the primary has missed a replica that is not in sync.
+        self.away_s = 1.0
         self.fate = Fate.RUNS
         self.is_damaged = False
         CHANGES[kind](self.cluster)
@@ -59,10 +65,12 @@ class Change:
     def find_damage(self, fate):
         self.is_damaged = True
         self.fate = fate
-        if fate is not Fate.RUNS:
+        if fate not in (Fate.RUNS, Fate.LACKS_ETCD):
             self.absent.add("c")
         if fate is Fate.IS_DOWN:
-            self.cluster.silent_s["c"] = REPLACE_AFTER_S / 2
+            self.cluster.silent_s["c"] = self.away_s = REPLACE_AFTER_S / 2
+        if fate in (Fate.LACKS_ETCD, Fate.LACKS_ETCD_AND_RESTARTS):
+            self.cluster.silent_s["c"] = REPLACE_AFTER_S
 
     def run(self, steps):
         for _step in range(steps):
@@ -70,7 +78,7 @@ class Change:
                 return
             self._follow_entry()
             self._report()
-            decide(self.cluster)
+            self._decide()
             self._hand_over()
 
     def _follow_entry(self):
@@ -90,8 +98,17 @@ class Change:
             self.cluster.change_replica(node, has_damage=self.is_damaged)
         self.cluster.change_replica("c", is_closed=self.fate is Fate.IS_CLOSED)
 
+    def _decide(self):
+        if self._has_etcd:
+            missed = set(self.cluster.volume.nodes) - set(self.roles)
+            decide(self.cluster, absences=dict.fromkeys(missed, Stall(self.away_s, self.away_s)))
+
+    @property
+    def _has_etcd(self):
+        return self.cluster.view.is_up(self.roles[0])
+
     def _hand_over(self):
-        if self.is_over or len(self.roles) < 2:
+        if self.is_over or len(self.roles) < 2 or not self._has_etcd:
             return
         primary, secondary, *follower = self.roles
         due = handover(self.cluster)
@@ -135,6 +152,6 @@ def test_the_change_ends_once_the_damage_is_gone(kind, fate):
 @each_change
 def test_the_change_ends_once_the_node_has_had_its_time(kind):
     for change in damaged_changes(kind, Fate.IS_DOWN):
-        change.cluster.silent_s["c"] = REPLACE_AFTER_S
+        change.cluster.silent_s["c"] = change.away_s = REPLACE_AFTER_S
         change.run(STEPS)
         assert change.is_over

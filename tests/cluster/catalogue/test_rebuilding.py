@@ -179,6 +179,14 @@ def test_damage_gives_a_leaving_replica_that_cannot_be_opened_the_usual_time():
     assert decide_beside_damage(cluster, 100).move.is_replacement
 
 
+def test_damage_gives_the_usual_time_to_a_node_that_had_long_replicated_without_etcd():
+    cluster = three.Cluster().create("ab")
+    cluster.write(orders.set_state(cluster.view, "b", NodeState.EVACUATED))
+    cluster.silent_s["b"] = REPLACE_AFTER_S
+    cluster.run("a")
+    assert "only good copy" in decide_beside_damage(cluster, 100).why
+
+
 def test_damage_gives_a_drained_node_the_usual_time_before_its_move_has_begun():
     cluster = three.Cluster().create("ab")
     cluster.write(orders.set_state(cluster.view, "b", NodeState.EVACUATED))

@@ -272,7 +272,15 @@ def moving_while_c_is_down(stage, down_s):
 @pytest.mark.parametrize("stage", ["ordered", "joined"])
 def test_a_move_beside_damage_waits_for_a_leaving_node_that_is_down(stage):
     cluster, named = moving_while_c_is_down(stage, REPLACE_AFTER_S - 1)
+    step_with_damage(cluster, named)
     assert "only good copy" in step_with_damage(cluster, named).why
+
+
+def test_a_node_that_is_down_does_not_get_the_place_of_the_only_second_copy_back():
+    cluster, _named = moving_while_c_is_down("joined", 100)
+    cluster.silent_s["b"] = 100
+    step_with_damage(cluster, "a")
+    assert cluster.volume.excluded == "c"
 
 
 @pytest.mark.parametrize("stage", ["ordered", "joined"])

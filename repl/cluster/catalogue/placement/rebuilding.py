@@ -227,7 +227,8 @@ def awaits_good_copy(
         return None
     if trouble := left_alone(view, volume, leaving, primary.report):
         return trouble
-    away_s = max(primary.peer.lost_s, view.silent_s.get(node, 0.0))
+    # The node's silence does not count, because it may have replicated without etcd meanwhile.
+    away_s = primary.peer.lost_s
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None
     is_only_unverified = primary.has_unverified and not primary.report.has_damage

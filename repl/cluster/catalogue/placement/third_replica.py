@@ -212,8 +212,9 @@ def _go_on(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary)
         return replace(volume, excluded="")
     is_needed = _why_needed_for_heal(view, volume, move, primary) is not None
     awaited = _awaits_good_copy(view, volume, leaving, primary)
-    # While it is excluded, only its node's silence would count towards the end of the wait.
-    if volume.excluded and (is_needed or (awaited and view.is_up(leaving.node))):
+    # Its absence counts only while it is not excluded, and a silent node may lack only etcd.
+    is_worth_trying = view.is_up(leaving.node) or may_leave(volume, leaving.node, report)
+    if volume.excluded and (is_needed or (awaited and is_worth_trying)):
         return replace(volume, excluded="")
     if move.newcomer.node in report.three.named:
         return None if is_needed else awaited or _finish(view, volume, move, primary)
@@ -252,8 +253,11 @@ def _why_needed_for_heal(
     The newcomer's copy may be the first to read a block that both others have lost. The leaving
     replica need not be whole, because it is not while it catches up.
     """
-    is_too_late = move.newcomer.node in primary.report.three.members
-    if is_too_late or _able_to_return(view, volume, move) is None:
+    three = primary.report.three
+    # A node that lacks etcd has no report.
+    is_back = move.leaving in three.in_sync and not move.is_replacement
+    is_too_late = move.newcomer.node in three.members
+    if is_too_late or not (is_back or _able_to_return(view, volume, move)):
         return None
     return _others_damaged(view, volume, move.leaving, primary)
 
