@@ -805,12 +805,13 @@ class Verification(Feature):
         return "" if refusal is None else refusal.reason
 
     def status(self, ranges_max: int = report.STATUS_RANGES) -> dict[str, Any] | None:
-        """Return the `verify` object of the status; None if the volume was never verified."""
-        if self.results.is_blank:
+        """Return the `verify` object of the status; None without a verify and without damage."""
+        snapshots = self.damaged_snapshots()
+        if self.results.is_blank and not snapshots:
             return None
         obstacle = self._obstacle()
         found = report.status(self._volume, self.results, self._progress, obstacle, ranges_max)
-        return found | {"damaged_snapshots": self.damaged_snapshots()[:ranges_max]}
+        return found | {"damaged_snapshots": snapshots[:ranges_max]}
 
     def status_fields(self) -> dict[str, Any]:
         return {

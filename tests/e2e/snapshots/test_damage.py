@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from repl.api.commands import SnapshotList
+from repl.node.supervisor.catalogue.replica_report import damaged_nodes
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
 from tests.e2e.verify.test_verify import damage, verify
@@ -179,6 +180,16 @@ def test_a_verify_lists_damaged_snapshots_and_a_heal_replaces_them(served, rotte
     assert verify(peer, exit_status=10)["damaged_snapshots"] == listed
     assert not verify(peer, "--heal")["damaged_snapshots"]
     steps.assert_on_both(served, contents)
+
+
+def test_a_node_that_never_verified_knows_of_its_peers_damaged_snapshot(served):
+    content = steps.write(served.alpha, (ONE, BLOCK))
+    steps.create(served.alpha, "s")
+    steps.write(served.alpha, (ONE, BLOCK))
+    for node in served.nodes:
+        steps.spoil(node, content[ONE:])
+    assert_unreadable(served.alpha, "r0@s", ONE)
+    served.alpha.wait_volume(lambda v: damaged_nodes(v) == ("beta",), "knows of the damage")
 
 
 def test_a_verify_names_the_newest_copy_of_lost_data(served, tmp_path):

@@ -101,7 +101,7 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
     reads = status.get("read_check")
     if reads and (reads["unhealed_blocks"] or reads["agreed_blocks"]):
         return True
-    # A read or a fetch also finds such damage, and `verify` is null until the first verify.
+    # `verify` lists only the first few damaged snapshots.
     if (snapshots := status.get("snapshots")) and snapshots["damaged"]:
         return True
     return _lists_damage(status, node)
