@@ -44,6 +44,15 @@ class Fate(enum.Enum):
     LACKS_ETCD_AND_RESTARTS = enum.auto()
 
 
+class Damage(enum.Enum):
+    """What a and b know of their damage."""
+
+    NONE = enum.auto()
+    REPORTED = enum.auto()
+    #: A restart has left only an unverified snapshot, which a report does not show.
+    UNVERIFIED = enum.auto()
+
+
 class Change:
     """A planned change, with workers that follow the entry."""
 
@@ -55,15 +64,15 @@ class Change:
         #: For how long the primary has missed a replica that is not in sync.
         self.away_s = 1.0
         self.fate = Fate.RUNS
-        self.is_damaged = False
+        self.damage = Damage.NONE
         CHANGES[kind](self.cluster)
 
     @property
     def is_over(self):
         return bool(self.cluster.volume.retired)
 
-    def find_damage(self, fate):
-        self.is_damaged = True
+    def find_damage(self, damage, fate):
+        self.damage = damage
         self.fate = fate
         if fate not in (Fate.RUNS, Fate.LACKS_ETCD):
             self.absent.add("c")
@@ -95,13 +104,16 @@ class Change:
     def _report(self):
         self.cluster.run("".join(self.roles))
         for node in "ab":
-            self.cluster.change_replica(node, has_damage=self.is_damaged)
+            self.cluster.change_replica(node, has_damage=self.damage is Damage.REPORTED)
         self.cluster.change_replica("c", is_closed=self.fate is Fate.IS_CLOSED)
 
     def _decide(self):
-        if self._has_etcd:
-            missed = set(self.cluster.volume.nodes) - set(self.roles)
-            decide(self.cluster, absences=dict.fromkeys(missed, Stall(self.away_s, self.away_s)))
+        if not self._has_etcd:
+            return
+        missed = set(self.cluster.volume.nodes) - set(self.roles)
+        absences = dict.fromkeys(missed, Stall(self.away_s, self.away_s))
+        has_unverified = self.damage is Damage.UNVERIFIED and self.roles[0] != "c"
+        decide(self.cluster, absences=absences, has_unverified=has_unverified)
 
     @property
     def _has_etcd(self):
@@ -118,7 +130,7 @@ class Change:
             self.roles = [primary, *follower, secondary]
 
 
-def damaged_changes(kind, fate):
+def damaged_changes(kind, fate, damage=Damage.REPORTED):
     """Yield the change with each order of roles, and with the damage found at each of its steps."""
     for roles in itertools.permutations("abc"):
         for steps in range(STEPS):
@@ -126,7 +138,7 @@ def damaged_changes(kind, fate):
             change.run(steps)
             if change.is_over:
                 break
-            change.find_damage(fate)
+            change.find_damage(damage, fate)
             change.run(STEPS)
             yield change
 
@@ -136,15 +148,17 @@ each_change = pytest.mark.parametrize("kind", CHANGES)
 
 @each_change
 @pytest.mark.parametrize("fate", Fate)
-def test_the_only_good_copy_is_kept(kind, fate):
-    assert {"c" in each.cluster.volume.nodes for each in damaged_changes(kind, fate)} == {True}
+@pytest.mark.parametrize("damage", [Damage.REPORTED, Damage.UNVERIFIED])
+def test_the_only_good_copy_is_kept(kind, fate, damage):
+    changes = damaged_changes(kind, fate, damage)
+    assert {"c" in each.cluster.volume.nodes for each in changes} == {True}
 
 
 @each_change
 @pytest.mark.parametrize("fate", [Fate.RUNS, Fate.IS_DOWN, Fate.IS_CLOSED])
 def test_the_change_ends_once_the_damage_is_gone(kind, fate):
     for change in damaged_changes(kind, fate):
-        change.is_damaged = False
+        change.damage = Damage.NONE
         change.run(STEPS)
         assert change.is_over
 

@@ -8,7 +8,7 @@ import pytest
 
 from repl.cluster.catalogue.model import keys
 from repl.cluster.catalogue.model.entries import DrainedDisk, NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.model.reports import READ_CHECK_LEVEL, DiskReport
+from repl.cluster.catalogue.model.reports import DiskReport
 from repl.cluster.catalogue.placement import handovers, third_replica
 from repl.cluster.catalogue.placement.handovers import Exchange, Switch
 from repl.cluster.catalogue.placement.rebuilding import Primary
@@ -355,18 +355,6 @@ def test_a_damaged_primary_does_not_switch_for_a_shrink_until_it_may_leave():
     assert handover(cluster) == Switch("b")
 
 
-def test_an_old_replica_does_not_count_as_undamaged_beside_a_damaged_primary():
-    cluster = Cluster().create("abc")
-    set_replicas(cluster, 2)
-    cluster.silent_s["c"] = 100
-    cluster.run("ab")
-    cluster.change_replica("a", has_damage=True)
-    cluster.change_report("b", feature_level=READ_CHECK_LEVEL - 1)
-    assert "only good copy" in decide(cluster).why
-    cluster.change_replica("a", has_damage=False)
-    assert decide(cluster).excluded == "c"
-
-
 def test_a_shrink_does_not_take_the_report_of_a_starting_replica_for_proof_of_no_damage():
     cluster = Cluster().create("abc")
     set_replicas(cluster, 2)
@@ -396,11 +384,11 @@ def test_a_replica_that_lacks_a_snapshot_is_no_good_copy_of_it(asked, damaged, l
 
 
 @pytest.mark.parametrize("asked", ["move", "drain", "shrink"])
-def test_a_primary_with_an_unverified_snapshot_is_no_good_copy_of_it(asked):
+def test_the_wait_lasts_until_the_primary_has_verified_its_snapshots(asked):
     cluster = leaving_while_c_is_down(asked)
     cluster.run("ab")
-    assert "only good copy" in decide(cluster, has_unverified=True, lacking=("b",)).why
-    assert not isinstance(decide(cluster, has_unverified=True), Trouble)
+    assert "only good copy" in decide(cluster, has_unverified=True).why
+    assert not isinstance(decide(cluster), Trouble)
 
 
 @pytest.mark.parametrize("silent_s", [0, 100])

@@ -177,10 +177,16 @@ def _others_damaged(
     staying = _besides(volume, leaving)
     sound = [each for each in staying if _is_sound(view, volume, each, primary)]
     # A damaged snapshot is not copied, so a newer replica lacks it and reports no damage.
-    if sound == staying or any(each.node not in primary.lacking for each in sound):
-        return None
-    why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
-    return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
+    if sound != staying and all(each.node in primary.lacking for each in sound):
+        why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
+        return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
+    # The other replica may have that damage too. After a restart, or in release 0.5, it does not
+    # report that. Only the primary's comparison or fetch shows that its copy is good.
+    if primary.has_unverified and primary.node != leaving:
+        why = f"{name} has an unverified snapshot, and {leaving} may have the only good copy"
+        advice = f"wait until the nodes have compared it, or:  replctl verify {name} --heal"
+        return Trouble("MOVE_BLOCKED", why, advice)
+    return None
 
 
 def _is_sound(
@@ -192,9 +198,6 @@ def _is_sound(
         return False
     if node == primary.node:
         return not primary.may_have_damage
-    # A release without checked reads may not report the damage that a read has found in a snapshot.
-    if primary.may_have_damage and view.lacking_read_checks([node]):
-        return False
     report = view.report_of(volume.name, replica)
     # A replica that is not open yet reports no damage, whatever it has.
     return report is not None and node in report.three.in_sync and not report.has_damage
