@@ -190,7 +190,11 @@ def test_a_purge_of_a_deleted_volume_names_the_replica_of_a_node_that_is_down():
         (listing(), snapshot("s"), True),  # only the staying node's own word counts
         (listing(snapshot("s", damaged=True)), snapshot("s"), True),
         (listing(snapshot("s", doubted=True)), snapshot("s"), True),
-        (listing(snapshot("s", damaged=True)), snapshot("s", damaged=True), False),
+        (listing(snapshot("s")), snapshot("s", damaged=True), False),
+        # The copies may be damaged in different blocks, and a restart leaves them only unverified.
+        (listing(snapshot("s", damaged=True)), snapshot("s", damaged=True), True),
+        (listing(snapshot("s", doubted=True)), snapshot("s", doubted=True), True),
+        (listing(snapshot("s", damaged=True)), snapshot("s", doubted=True), True),
         (listing(deleted=[snapshot("s")["id"]]), snapshot("s", "b"), False),
         (listing(), snapshot("s", "b", kind="backup"), False),
         (listing(snapshot("s", "a")), snapshot("s", "a"), False),
@@ -201,6 +205,11 @@ def test_a_move_within_a_node_loses_what_the_other_node_lacks(staying, leaving, 
     seen = Seen({"a": staying, "b": listing(leaving)}, IDLE)
     preview = consequences.of(move_of(is_in_place=True), seen)
     assert lost(preview) == ([("s", ("b",), ())] if is_lost else [])
+
+
+def test_the_replacement_of_a_peer_asks_nothing_about_a_snapshot_that_both_have_damaged():
+    move = move_of(is_in_place=False, is_in_sync=False)
+    assert not consequences.of(move, seen_on_both(snapshot("s", damaged=True))).snapshots
 
 
 def test_a_move_to_another_node_waits_for_a_snapshot_and_loses_none():

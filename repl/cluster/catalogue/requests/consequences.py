@@ -509,12 +509,12 @@ def _is_suspect(snapshot: Snapshot) -> bool:
 def _only_copies(move: MoveReplica, seen: Seen) -> Iterator[Snapshot]:
     """Yield the snapshots of which the leaving node has the only copy, or the only good one."""
     for each in _held_on(move.leaving, seen):
-        is_accounted_for = any(_accounts_for(node, each, seen) for node in move.staying)
+        is_accounted_for = any(_accounts_for(move, node, each, seen) for node in move.staying)
         if each["kind"] != _FOR_BACKUP and not is_accounted_for:
             yield each
 
 
-def _accounts_for(node: str, snapshot: Snapshot, seen: Seen) -> bool:
+def _accounts_for(move: MoveReplica, node: str, snapshot: Snapshot, seen: Seen) -> bool:
     """Return whether a node has as good a copy of another's snapshot, or has deleted it."""
     listing = seen.listings.get(node)
     if listing is None:  # the other node has heard this from that one, if they are connected
@@ -522,7 +522,9 @@ def _accounts_for(node: str, snapshot: Snapshot, seen: Seen) -> bool:
     if snapshot["id"] in listing.get("deleted", ()):
         return True
     copies = [each for each in _held_on(node, seen) if each["id"] == snapshot["id"]]
-    return any(_is_suspect(snapshot) or not _is_suspect(each) for each in copies)
+    # Two suspect copies may be bad in different blocks. In other moves, the primary waits for that.
+    is_any_enough = _is_suspect(snapshot) and not move.is_in_place
+    return any(is_any_enough or not _is_suspect(each) for each in copies)
 
 
 def _of_move(move: MoveReplica, seen: Seen) -> Preview:
