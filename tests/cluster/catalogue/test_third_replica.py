@@ -404,9 +404,20 @@ def test_the_wait_lasts_until_the_primary_has_fetched_what_it_lacked_beside_dama
     assert isinstance(decide(cluster, **known), VolumeEntry)
 
 
+@pytest.mark.parametrize("asked", ["move", "shrink"])
+def test_the_wait_for_what_the_primary_lacks_outlasts_the_return_of_the_leaving_replica(asked):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.silent_s["c"] = 0
+    cluster.run("abc")
+    assert "only good copy" in decide(cluster, lacking=("a",), lacks_beside_damage=True).why
+    assert decide(cluster).excluded == "c"
+
+
 def test_a_lack_beside_former_damage_does_not_bring_an_excluded_replica_back():
     cluster = Cluster().create("abc")
     move(cluster, "c", "d")
+    cluster.run("abc")
+    decide(cluster)
     for named in ("abc", "ab"):
         cluster.run(named)
         decide(cluster, lacking=("a",), lacks_beside_damage=True)

@@ -166,7 +166,14 @@ def why_needed(
         return rebuilding.left_alone(view, volume, replica, primary.report)
     if leaving not in primary.report.three.in_sync:
         return None
-    return _others_damaged(view, volume, leaving, primary)
+    damaged = _others_damaged(view, volume, leaving, primary)
+    if damaged or not primary.lacks_beside_damage or volume.excluded or primary.node == leaving:
+        return damaged
+    # After a restart, the damaged replica reports nothing until the primary's fetch gets that far.
+    name = volume.name
+    why = f"{primary.node} lacks a snapshot of {name}, and {leaving} may have the only good copy"
+    advice = Step("let it fetch that snapshot", f"replctl status {name}", node=primary.node)
+    return Trouble("MOVE_BLOCKED", why, Advice(advice))
 
 
 def _others_damaged(
