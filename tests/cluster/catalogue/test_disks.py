@@ -160,8 +160,9 @@ def test_a_relocation_becomes_a_rebuild_at_once_if_its_replica_breaks(asked, fau
 def test_a_relocation_is_called_off_if_the_good_copy_cannot_be_opened(asked):
     scene = relocating(asked)
     scene.states["b"] = {"is_closed": True}
+    scene.states["a"]["has_unverified"] = True
     for _look in range(2):
-        scene.decide(EARLY, has_unverified=True)
+        scene.decide(EARLY)
         assert scene.volume.relocation is None
 
 

@@ -44,13 +44,20 @@ class Fate(enum.Enum):
     LACKS_ETCD_AND_RESTARTS = enum.auto()
 
 
-class Damage(enum.Enum):
-    """What a and b know of their damage."""
+class Flaw(enum.Enum):
+    """Why a or b has no good copy."""
 
-    NONE = enum.auto()
-    REPORTED = enum.auto()
-    #: A restart has left only an unverified snapshot, which a report does not show.
+    DAMAGED = enum.auto()
+    #: That is what a restart leaves of a damaged snapshot.
     UNVERIFIED = enum.auto()
+    #: It lacks the snapshot, because a damaged one is not copied.
+    LACKING = enum.auto()
+
+
+#: If both lack the snapshot, there is no damage, and the request needs a confirmation instead.
+FLAWS = [
+    each for each in itertools.combinations_with_replacement(Flaw, 2) if each[0] != Flaw.LACKING
+]
 
 
 class Change:
@@ -64,15 +71,15 @@ class Change:
         #: For how long the primary has missed a replica that is not in sync.
         self.away_s = 1.0
         self.fate = Fate.RUNS
-        self.damage = Damage.NONE
+        self.flaws = {}
         CHANGES[kind](self.cluster)
 
     @property
     def is_over(self):
         return bool(self.cluster.volume.retired)
 
-    def find_damage(self, damage, fate):
-        self.damage = damage
+    def find_damage(self, flaws, fate):
+        self.flaws = dict(zip("ab", flaws, strict=True))
         self.fate = fate
         if fate not in (Fate.RUNS, Fate.LACKS_ETCD):
             self.absent.add("c")
@@ -103,8 +110,10 @@ class Change:
 
     def _report(self):
         self.cluster.run("".join(self.roles))
-        for node in "ab":
-            self.cluster.change_replica(node, has_damage=self.damage is Damage.REPORTED)
+        for node, flaw in self.flaws.items():
+            self.cluster.change_replica(
+                node, has_damage=flaw is Flaw.DAMAGED, has_unverified=flaw is Flaw.UNVERIFIED
+            )
         self.cluster.change_replica("c", is_closed=self.fate is Fate.IS_CLOSED)
 
     def _decide(self):
@@ -112,8 +121,8 @@ class Change:
             return
         missed = set(self.cluster.volume.nodes) - set(self.roles)
         absences = dict.fromkeys(missed, Stall(self.away_s, self.away_s))
-        has_unverified = self.damage is Damage.UNVERIFIED and self.roles[0] != "c"
-        decide(self.cluster, absences=absences, has_unverified=has_unverified)
+        lacking = tuple(node for node in self.roles[:2] if self.flaws.get(node) is Flaw.LACKING)
+        decide(self.cluster, absences=absences, lacking=lacking)
 
     @property
     def _has_etcd(self):
@@ -130,7 +139,7 @@ class Change:
             self.roles = [primary, *follower, secondary]
 
 
-def damaged_changes(kind, fate, damage=Damage.REPORTED):
+def damaged_changes(kind, fate, flaws=(Flaw.DAMAGED, Flaw.DAMAGED)):
     """Yield the change with each order of roles, and with the damage found at each of its steps."""
     for roles in itertools.permutations("abc"):
         for steps in range(STEPS):
@@ -138,7 +147,7 @@ def damaged_changes(kind, fate, damage=Damage.REPORTED):
             change.run(steps)
             if change.is_over:
                 break
-            change.find_damage(damage, fate)
+            change.find_damage(flaws, fate)
             change.run(STEPS)
             yield change
 
@@ -148,9 +157,9 @@ each_change = pytest.mark.parametrize("kind", CHANGES)
 
 @each_change
 @pytest.mark.parametrize("fate", Fate)
-@pytest.mark.parametrize("damage", [Damage.REPORTED, Damage.UNVERIFIED])
-def test_the_only_good_copy_is_kept(kind, fate, damage):
-    changes = damaged_changes(kind, fate, damage)
+@pytest.mark.parametrize("flaws", FLAWS, ids=lambda flaws: "-".join(each.name for each in flaws))
+def test_the_only_good_copy_is_kept(kind, fate, flaws):
+    changes = damaged_changes(kind, fate, flaws)
     assert {"c" in each.cluster.volume.nodes for each in changes} == {True}
 
 
@@ -158,7 +167,7 @@ def test_the_only_good_copy_is_kept(kind, fate, damage):
 @pytest.mark.parametrize("fate", [Fate.RUNS, Fate.IS_DOWN, Fate.IS_CLOSED])
 def test_the_change_ends_once_the_damage_is_gone(kind, fate):
     for change in damaged_changes(kind, fate):
-        change.damage = Damage.NONE
+        change.flaws = {}
         change.run(STEPS)
         assert change.is_over
 

@@ -387,7 +387,9 @@ def test_a_replica_that_lacks_a_snapshot_is_no_good_copy_of_it(asked, damaged, l
 def test_the_wait_lasts_until_the_primary_has_verified_its_snapshots(asked):
     cluster = leaving_while_c_is_down(asked)
     cluster.run("ab")
-    assert "only good copy" in decide(cluster, has_unverified=True).why
+    cluster.change_replica("a", has_unverified=True)
+    assert "only good copy" in decide(cluster).why
+    cluster.change_replica("a", has_unverified=False)
     assert not isinstance(decide(cluster), Trouble)
 
 

@@ -231,6 +231,9 @@ class ReplicaReport:
     is_blank: bool = False
     #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
     has_damage: bool = False
+    #: It has yet to compare a snapshot with another replica's, or to replace it.
+    #: New in release 0.6.
+    has_unverified: bool = False
     has_failed: bool = False
     #: It cannot be opened, and that will not pass by itself.
     is_closed: bool = False
@@ -258,6 +261,11 @@ class ReplicaReport:
     def is_held_back(self) -> bool:
         """Whether an operator keeps the replica from getting in sync."""
         return self.is_stopped or self.is_disconnected
+
+    @property
+    def may_have_damage(self) -> bool:
+        """Whether it may need a good copy. After a restart, a damaged snapshot is unverified."""
+        return self.has_damage or self.has_unverified
 
     @property
     def is_unusable(self) -> bool:

@@ -82,13 +82,6 @@ class Primary:
     lacking: tuple[str, ...] = ()
     #: It lacks a snapshot, and another replica has had damage meanwhile.
     lacks_beside_damage: bool = False
-    #: It has yet to compare a snapshot with another replica's, or to replace it.
-    has_unverified: bool = False
-
-    @property
-    def may_have_damage(self) -> bool:
-        """Whether it may need a good copy. After a restart, a damaged snapshot is unverified."""
-        return self.report.has_damage or self.has_unverified
 
 
 def decide(
@@ -108,7 +101,7 @@ def decide(
     if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
         return find_second(view, volume, other, primary, random_id)
     if is_lost(view, volume, other, primary):
-        if primary.may_have_damage and (trouble := awaits_good_copy(view, volume, other, primary)):
+        if report.may_have_damage and (trouble := awaits_good_copy(view, volume, other, primary)):
             return trouble
         return replace_lost(view, volume, other, primary, random_id)
     if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
@@ -201,9 +194,7 @@ def _go_on(
     if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
     if not move.is_replacement and is_lost(view, volume, leaving, primary):
-        if primary.may_have_damage and (
-            trouble := awaits_good_copy(view, volume, leaving, primary)
-        ):
+        if report.may_have_damage and (trouble := awaits_good_copy(view, volume, leaving, primary)):
             return trouble
         return replace(volume, move=replace(move, is_replacement=True))
     if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
@@ -231,7 +222,7 @@ def awaits_good_copy(
     away_s = primary.peer.lost_s
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None
-    is_only_unverified = primary.has_unverified and not primary.report.has_damage
+    is_only_unverified = primary.report.has_unverified and not primary.report.has_damage
     flaw = "an unverified snapshot" if is_only_unverified else "damage"
     why = f"{name} has {flaw}, and {node} may have the only good copy but is not in sync"
     advice = Advice(Step("bring that back", node=node))
@@ -259,7 +250,7 @@ def _watch_relocation(
     if node != primary.node:
         if is_broken or not is_lost(view, volume, other, primary):
             return None
-        if primary.may_have_damage and awaits_good_copy(view, volume, other, primary):
+        if primary.report.may_have_damage and awaits_good_copy(view, volume, other, primary):
             return replace(volume, relocation=None)
         return relocate_lost(view, volume, other, primary)
     if is_lost(view, volume, other, primary):

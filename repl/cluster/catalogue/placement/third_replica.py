@@ -187,9 +187,8 @@ def _others_damaged(
     if sound != staying and all(each.node in primary.lacking for each in sound):
         why = f"the other replicas of {name} are damaged, so {leaving} may have the only good copy"
         return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
-    # The other replica may have that damage too. After a restart, or in release 0.5, it does not
-    # report that. Only the primary's comparison or fetch shows that its copy is good.
-    if primary.has_unverified and primary.node != leaving:
+    # The other replica may have that damage too, and release 0.5 may not report it.
+    if primary.report.has_unverified and primary.node != leaving:
         why = f"{name} has an unverified snapshot, and {leaving} may have the only good copy"
         advice = f"wait until the nodes have compared it, or:  replctl verify {name} --heal"
         return Trouble("MOVE_BLOCKED", why, advice)
@@ -204,10 +203,10 @@ def _is_sound(
     if node in primary.damaged:
         return False
     if node == primary.node:
-        return not primary.may_have_damage
+        return not primary.report.may_have_damage
     report = view.report_of(volume.name, replica)
     # A replica that is not open yet reports no damage, whatever it has.
-    return report is not None and node in report.three.in_sync and not report.has_damage
+    return report is not None and node in report.three.in_sync and not report.may_have_damage
 
 
 # Moves.

@@ -66,6 +66,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_whole=bool(status.get("lineage")) and status["disk_state"] != "inconsistent",
         is_blank=is_open and status.get("volume_id") == "",
         has_damage=_has_damage(status, node),
+        has_unverified=_has_unverified(status),
         has_failed=status["disk_state"] == "failed",
         is_closed=not (is_open or is_opening(status) or is_stopped(status)),
         trouble=_trouble_of(status, node),
@@ -123,7 +124,7 @@ def lacking_nodes(status: VolumeStatus, node: str) -> tuple[str, ...]:
     return tuple(nodes)
 
 
-def has_unverified(status: VolumeStatus) -> bool:
+def _has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica has a snapshot that only another replica can confirm."""
     snapshots = status.get("snapshots")
     # "doubted" is the released JSON key for the number of unverified snapshots.

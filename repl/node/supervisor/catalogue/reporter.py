@@ -241,7 +241,6 @@ class Reporter:
             damaged=replica_report.damaged_nodes(status),
             lacking=lacking,
             lacks_beside_damage=watch.lacks_beside_damage,
-            has_unverified=replica_report.has_unverified(status),
         )
 
 
