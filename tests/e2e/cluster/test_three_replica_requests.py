@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -244,26 +245,58 @@ def grow_beside_a_damaged_snapshot(nodes):
     return primary, secondary, content
 
 
-def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_a_new_replica_takes_over(nodes):
-    primary, secondary, content = grow_beside_a_damaged_snapshot(nodes)
-    ctl(primary, "node", "drain", secondary.name, "--replicas", "--background")
+@contextlib.contextmanager
+def draining_past_a_takeover(nodes, primary, leaving):
+    """Drain a stopped node, and stop the damaged primary. Yield while the next primary waits."""
+    ctl(primary, "node", "drain", leaving.name, "--replicas", "--background")
     try:
         wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
         primary.stop()
-        newest = wait_serving(nodes, "db")
+        successor = wait_serving(nodes, "db")
 
         def waits():
-            volume = listed(newest, "db")
-            assert secondary.name in volume["nodes"]
-            return volume["primary"] == newest.name and "only good copy" in str(volume)
+            volume = listed(successor, "db")
+            assert leaving.name in volume["nodes"]
+            return volume["primary"] == successor.name and "only good copy" in str(volume)
 
         wait_for(waits, DEADLINE_S, "the new primary waits")
+        yield
         nodes.start()
-        wait_listed(newest, "db", lambda v: secondary.name not in v["nodes"] and v["in_sync"])
-        assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+        wait_listed(successor, "db", lambda v: leaving.name not in v["nodes"] and v["in_sync"])
     finally:
         nodes.start()
-        ctl(primary, "node", "resume", secondary.name)
+        ctl(primary, "node", "resume", leaving.name)
+
+
+def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_a_new_replica_takes_over(nodes):
+    primary, secondary, content = grow_beside_a_damaged_snapshot(nodes)
+    with draining_past_a_takeover(nodes, primary, secondary):
+        pass
+    assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+
+
+def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_that_an_idle_secondary_lacks(nodes):
+    primary, secondary, follower = create_three(nodes, "db", FIRST_THREE)
+    content = steps.write(primary, (0, 4 * MIB), volume="db")
+    obstacle = secondary.state_dir / "snapshots"
+    shutil.rmtree(obstacle, ignore_errors=True)
+    obstacle.touch()
+    try:
+        ctl(primary, "snapshot", "create", "db", "first")
+        steps.write(primary, (0, 4 * MIB), volume="db")
+        follower.stop()
+        for path in primary.state_dir.rglob("*.delta"):
+            if (offset := path.read_bytes().find(content[:64])) >= 0:
+                with path.open("r+b") as file:
+                    os.pwrite(file.fileno(), b"rot", offset)
+        with pytest.raises(libnbd.load().Error):
+            steps.read(primary, "db@first")
+        with draining_past_a_takeover(nodes, primary, follower):
+            obstacle.unlink()
+    finally:
+        if obstacle.is_file():
+            obstacle.unlink()
+    assert steps.read(wait_serving(nodes, "db"), "db@first") == content
 
 
 def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lacks(nodes):

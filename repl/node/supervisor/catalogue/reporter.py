@@ -221,7 +221,7 @@ class Reporter:
         outcome = services.trial_outcome
         trial = outcome if isinstance(outcome, bool) else _trouble_of(outcome, self._node)
         lacking = replica_report.lacking_nodes(status, self._node)
-        if watch.lacks_beside_damage:
+        if watch.lacks_snapshot:
             lacking += (self._node,)
         return Primary(
             self._node,

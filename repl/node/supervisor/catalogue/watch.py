@@ -12,6 +12,7 @@ from repl.cluster.catalogue.model.entries import PlacedReplica, Trouble, VolumeE
 from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.placement.homing import Homing
 from repl.cluster.catalogue.placement.stalls import Stall
+from repl.node.supervisor.catalogue import replica_report
 
 #: A move goes on if one of its figures has changed within this time. Reports are that old at most.
 MOVING_S: Final = 5.0
@@ -27,8 +28,10 @@ class Watch:
         self.peer, self.move = Stall(), Stall()
         #: With three replicas: what `peer` is for a pair, by replica.
         self._absences: dict[PlacedReplica, Stall] = {}
-        #: This replica lacks a snapshot, and another has had damage meanwhile. The status shows
-        #: such a lack only while a node with that snapshot is connected.
+        #: This replica lacks a snapshot. The status shows that only while a node with that
+        #: snapshot is connected.
+        self.lacks_snapshot = False
+        #: Another replica has had damage meanwhile.
         self.lacks_beside_damage = False
         self.homing = Homing()
         #: What keeps its primary from starting or ending a move or a rebuild.
@@ -58,7 +61,9 @@ class Watch:
             self.peer, self._replicas = Stall(), entry.replicas
         self.peer.observe(now_s, -peer["out_of_sync_bytes"] if _follows(peer) else None)
         self._observe_absences(view, entry, status, report)
+        # An idle node reads no reports, so those may be much older than the status.
         has_damage = any(each and each.has_damage for each in reports.values())
+        has_damage |= bool(replica_report.damaged_nodes(status))
         self._observe_lack(status, has_damage=has_damage)
 
         newcomer_id = entry.move.newcomer.id if entry.move and report.is_serving else 0
@@ -106,8 +111,10 @@ class Watch:
     def _observe_lack(self, status: VolumeStatus, *, has_damage: bool) -> None:
         snapshots = status.get("snapshots")
         if snapshots and snapshots["lacking_here"]:
+            self.lacks_snapshot = True
             self.lacks_beside_damage |= has_damage
         elif is_in_sync(status) and not (snapshots and snapshots["lacking_there"] is None):
+            self.lacks_snapshot = False
             self.lacks_beside_damage = False
 
     def has_lasted(self, hindrance: str) -> bool:
