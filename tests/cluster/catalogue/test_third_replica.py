@@ -426,6 +426,13 @@ def test_a_lack_beside_former_damage_does_not_bring_an_excluded_replica_back():
         assert cluster.volume.excluded == "c"
 
 
+def test_a_primary_that_waits_for_a_snapshot_that_it_lacks_says_so():
+    cluster = leaving_while_c_is_down("drain")
+    cluster.silent_s["b"] = 100
+    cluster.run("a")
+    assert "db lacks a snapshot on a" in decide(cluster, lacking=("a",)).why
+
+
 def test_a_lacking_snapshot_holds_no_drain_up_without_damage():
     cluster = leaving_while_c_is_down("drain")
     cluster.run("ab")

@@ -222,9 +222,7 @@ def awaits_good_copy(
     away_s = primary.peer.lost_s
     if primary.replace_after_s > 0 and away_s >= max(primary.replace_after_s, DOWN_AFTER_S):
         return None
-    is_only_unverified = primary.report.has_unverified and not primary.report.has_damage
-    flaw = "an unverified snapshot" if is_only_unverified else "damage"
-    why = f"{name} has {flaw}, and {node} may have the only good copy but is not in sync"
+    why = f"{name} {_flaw_of(primary)}, and {node} may have the only good copy but is not in sync"
     advice = Advice(Step("bring that back", node=node))
     if not view.is_up(node):
         advice += Step(f"or, if {node} is gone for good", f"replctl node remove {node}")
@@ -236,6 +234,16 @@ def awaits_good_copy(
         cancel = f"replctl move {name} --cancel && " if move else ""
         advice += Step("or, if it is gone for good", f"{cancel}replctl move {name} --from {node}")
     return Trouble("MOVE_BLOCKED", why, advice)
+
+
+def _flaw_of(primary: Primary) -> str:
+    """Return why the volume needs a good copy, as the predicate of a sentence."""
+    report = primary.report
+    if not report.has_damage and report.has_unverified:
+        return "has an unverified snapshot"
+    if not report.has_damage and primary.node in primary.lacking:
+        return f"lacks a snapshot on {primary.node}"
+    return "has damage"
 
 
 def _watch_relocation(
