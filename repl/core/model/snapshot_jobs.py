@@ -203,7 +203,7 @@ class SnapshotResult:
     is_damaged: bool = False
     #: The snapshots that the job has given up, each with the damage found, or "" for lack of room.
     given_up: tuple[tuple[Snapshot, str], ...] = ()
-    #: The id of each snapshot in which a save or a check has found damage, and what it is.
+    #: The id of each snapshot in which the job has found damage, and what it is.
     damaged: tuple[tuple[int, str], ...] = ()
     payload: bytes = b""
     #: What a `Send` has read from the backing. With an error: what differs from its digests.

@@ -374,6 +374,8 @@ class Rollback:
     def _unreadable(self, snapshot_id: int, result: SnapshotResult) -> Reason:
         if result.is_damaged:
             self._exchange.on_damage(snapshot_id, result.error)
+        for damage in result.damaged:
+            self._exchange.on_damage(*damage)
         return self._volume.reason("target-unreadable", error=result.error)
 
     def _get_stuck(self, cause: Reason) -> None:

@@ -60,6 +60,8 @@ class Damaged(OSError):
 
     def __init__(self, what: str) -> None:
         super().__init__(errno.EBADMSG, what)
+        #: The offset and the length of the snapshot's read that has met them, if one has.
+        self.span = (0, 0)
 
 
 class Spoiled(Damaged):

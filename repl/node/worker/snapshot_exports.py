@@ -16,7 +16,6 @@ from typing import Any, Final
 from nbdserver.connection import Connection
 from nbdserver.disk.queue import DiskQueue
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE
-from nbdserver.linux.shortage import is_shortage
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_CMD_READ, NBD_EIO
 from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
@@ -142,9 +141,19 @@ class SnapshotExport:
         )
         covers = engine.volume.coverage.covers_of_unsaved(start, end - start)
         checker = Checker(engine.verify_host.expected, covers, patches or ())
-        read = partial(reading.read_around, self._area, self.snapshot.id, offset, length, checker)
+        damaged: list[tuple[int, str]] = []
+
+        def read() -> bytearray:
+            try:
+                return reading.read_around(self._area, self.snapshot.id, offset, length, checker)
+            except OSError as error:
+                if reading.is_damage(error) or (isinstance(error, Contradicted) and error.damage):
+                    damaged.extend(reading.damaged_in(self._area, offset, length))
+                raise
 
         def done(result: bytearray | None, error: Exception | None) -> None:
+            for each in damaged:
+                engine.run_turn(partial(engine.volume.snapshots.on_damage, *each))
             if isinstance(error, Contradicted) and patches is None:
                 again, snapshots = partial(self._read, connection, request), engine.volume.snapshots
                 supply = partial(snapshots.supply, is_unreadable=error.is_unreadable)
@@ -190,7 +199,7 @@ class SnapshotExport:
         elif isinstance(error, OSError):
             text = str(error.strerror or error)
             connection.reply(request, NBD_EIO, text=text)
-            if not (isinstance(error, reading.Gone | Contradicted) or is_shortage(error)):
+            if reading.is_damage(error):
                 engine = self._exports.engine
                 engine.run_turn(partial(engine.volume.snapshots.on_damage, self.snapshot.id, text))
         elif error is not None:

@@ -126,8 +126,9 @@ def assert_on_both(pair, contents):
 
 
 def spoil(node, saved):
-    """Damage the block in the node's oldest delta that begins like `saved`."""
-    path = min(node.state_dir.rglob("*.delta"), key=lambda each: int(each.stem))
+    """Damage the block that begins like `saved`, in the node's oldest delta that has one."""
+    paths = (each for each in node.state_dir.rglob("*.delta") if saved[:64] in each.read_bytes())
+    path = min(paths, key=lambda each: int(each.stem))
     with open(path, "r+b") as file:
         file.seek(file.read().index(saved[:64]))
         file.write(b"rotten")

@@ -192,6 +192,48 @@ def test_a_node_that_never_verified_knows_of_its_peers_damaged_snapshot(served):
     served.alpha.wait_volume(lambda v: damaged_nodes(v) == ("beta",), "knows of the damage")
 
 
+def spoil_a_shared_block(node):
+    """Damage a saved block that "old" and "new" share, but not "older". Return each content."""
+    contents = {"older": steps.write(node, (ONE, BLOCK))}
+    steps.create(node, "older")
+    contents["old"] = contents["new"] = steps.write(node, (ONE, BLOCK))
+    steps.create(node, "old")
+    steps.create(node, "new")
+    steps.write(node, (ONE, BLOCK))
+    steps.spoil(node, contents["new"][ONE:])
+    return contents
+
+
+@pytest.mark.parametrize("finder", ["read", "rollback"])
+def test_damage_is_still_known_after_the_snapshot_that_showed_it_is_deleted(served, finder):
+    alpha, beta = served.nodes
+    contents = spoil_a_shared_block(alpha)
+    beta.stop()
+    if finder == "read":
+        assert_unreadable(alpha, "r0@new", ONE)
+    else:
+        assert alpha.ctl("snapshot", "rollback", "r0", "new", "--confirm", "r0").returncode
+    assert "new" in damaged_names(alpha)
+    alpha.ctl_ok("snapshot", "delete", "r0", "new")
+    del contents["new"]
+    assert damaged_names(alpha) == ["old"]
+
+    beta.start()
+    wait_for(lambda: not damaged_names(alpha), what="the peer's copy has replaced it")
+    beta.stop()
+    assert {name: steps.read(alpha, f"r0@{name}") for name in contents} == contents
+
+
+@pytest.mark.parametrize("name", ["old", "new"])
+def test_a_read_has_each_snapshot_replaced_that_shares_the_damaged_block(served, name):
+    alpha, beta = served.nodes
+    contents = spoil_a_shared_block(alpha)
+    assert steps.read(alpha, f"r0@{name}") == contents[name]
+    wait_for(lambda: not damaged_names(alpha), what="the peer's copies have replaced them")
+    beta.stop()
+    assert {each: steps.read(alpha, f"r0@{each}") for each in contents} == contents
+
+
 def test_a_verify_names_the_newest_copy_of_lost_data(served, tmp_path):
     alpha, beta = served.nodes
     store = new_store(alpha, tmp_path)

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
+from nbdserver.linux.shortage import is_shortage
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.snapshot_index import BACKUP, IMAGE, Snapshot
@@ -72,7 +73,11 @@ def read(
         return blocks
 
     while True:
-        data = chain.read(find, read_backing, size_bytes, offset, length)
+        try:
+            data = chain.read(find, read_backing, size_bytes, offset, length)
+        except formats.Damaged as error:
+            error.span = offset, length
+            raise
         if not (bad := wrong | unread):
             return data
         # A block that was saved meanwhile may have changed, so its digest proves nothing.
@@ -108,6 +113,43 @@ def read_around(
     if lacking:
         raise Contradicted(_spans_of(lacking, size_bytes), is_unreadable=True, damage=damage)
     return data[offset - start : offset - start + length]
+
+
+def damaged_in(area: Area, offset: int, length: int) -> tuple[tuple[int, str], ...]:
+    """Return the id of each snapshot that cannot read its saved blocks in a range, and why.
+
+    Snapshots share saved blocks, so the damage that a read has met in one may be in others too.
+    """
+    view = area.view
+    first = offset // BLOCK_BYTES
+    damaged = []
+    # Most snapshots have the same runs, and a bad sector may take seconds. So each is read once.
+    errors: dict[tuple[object, ...], OSError | None] = {}
+    for snapshot in view.index.snapshots:
+        count = -(-min(offset + length, snapshot.size_bytes) // BLOCK_BYTES) - first
+        try:
+            for _index, delta, entries in chain.runs(view.look_up(snapshot.id, first, count)):
+                if delta is not None and (run := (delta, *entries)) not in errors:
+                    errors[run] = _read_error(delta, entries)
+                if failure := errors.get((delta, *entries)):
+                    raise failure
+        except OSError as error:
+            if is_damage(error):
+                damaged.append((snapshot.id, str(error.strerror or error)))
+    return tuple(damaged)
+
+
+def _read_error(delta: chain.Blocks, entries: list[int]) -> OSError | None:
+    try:
+        delta.read(entries)
+    except OSError as error:
+        return error
+    return None
+
+
+def is_damage(error: OSError) -> bool:
+    """Return whether a read's error shows that the snapshot's own files are damaged."""
+    return not (isinstance(error, Gone | Contradicted) or is_shortage(error))
 
 
 def _spans_of(blocks: set[int], size_bytes: int) -> list[Span]:
@@ -197,9 +239,9 @@ def sum_up(
             try:
                 both.append(read(area, each, offset, length))
             except formats.Damaged as error:
-                return SnapshotResult(
-                    error=str(error.strerror), damaged=((each, str(error.strerror)),)
-                )
+                why = str(error.strerror)
+                damaged = {each: why} | dict(damaged_in(area, offset, length))
+                return SnapshotResult(error=why, damaged=tuple(damaged.items()))
         for at in range(0, length, BLOCK_BYTES):
             own, other = (data[at : at + BLOCK_BYTES] for data in both)
             if own != other or overlapping(listed, offset + at, offset + at + 1):

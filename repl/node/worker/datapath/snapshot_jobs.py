@@ -17,12 +17,11 @@ from typing import Final, Protocol, cast
 
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads, PolledThread
-from nbdserver.linux.shortage import is_shortage
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
 from repl.core.model.snapshot_jobs import Addition, SnapshotJob, SnapshotResult, Span
 from repl.disk.delta.delta import Piece
-from repl.disk.delta.format import BLOCK_BYTES
+from repl.disk.delta.format import BLOCK_BYTES, Damaged
 from repl.disk.replica.snapshots import reading
 from repl.disk.replica.snapshots.area import Area, Declined, Image
 from repl.disk.replica.snapshots.checking import Checker, Contradicted, StoredDigests
@@ -364,8 +363,10 @@ class SnapshotJobs:
         except Contradicted as error:
             return SnapshotResult(error=describe(error), unsaved=tuple(error.spans))
         except OSError as error:
-            is_damaged = not (isinstance(error, reading.Gone) or is_shortage(error))
-            return SnapshotResult(error=describe(error), is_damaged=is_damaged)
+            result = SnapshotResult(error=describe(error), is_damaged=reading.is_damage(error))
+            if area is not None and isinstance(error, Damaged):
+                return replace(result, damaged=reading.damaged_in(area, *error.span))
+            return result
 
     def _on_read(self, number: int, result: SnapshotResult | None, bug: Exception | None) -> None:
         if bug is not None:
