@@ -493,6 +493,9 @@ class SnapshotsStatus(TypedDict):
         Annotated[list[SuspectSnapshotsStatus], "Those that a failed replica has left unverified."]
     ]
     loss: Annotated[ProblemStatus | None, "Why this node has lately had to delete some."]
+    lost_to_fault: NotRequired[
+        Annotated[bool, "Whether damage or a failing disk has cost one that it has not got back."]
+    ]
     not_moved: NotRequired[
         Annotated[ProblemStatus, "Why they are still in their former `snapshot_dir` on this node."]
     ]

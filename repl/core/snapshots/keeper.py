@@ -55,7 +55,9 @@ class Keeper:
         self.is_loading = False
         #: Why snapshots were last given up; None once one is taken, or all are fetched.
         self.last_loss: Reason | None = None
-        #: The number of such losses.
+        #: Damage or a failing disk has cost a snapshot, which an absent replica may still have.
+        self.has_lost_to_fault = False
+        #: The number of losses.
         self.losses = 0
         #: The error of a shortage in the process or the machine, while a job waits for its end.
         self.shortage = ""
@@ -227,6 +229,7 @@ class Keeper:
         for snapshot, damage in given_up:
             cause = quoted(damage) if damage else self._no_room()
             if snapshot.name:
+                self.has_lost_to_fault |= bool(damage)
                 self._note_loss(volume.reason("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause))
                 volume.emit("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause.why)
             elif snapshot.id == self._state.image_id:
@@ -251,6 +254,7 @@ class Keeper:
     def forget_loss(self) -> None:
         """End the warning, because this node has fetched all that its peer has."""
         self.last_loss = None
+        self.has_lost_to_fault = False
 
     # Cutting.
 
@@ -313,6 +317,7 @@ class Keeper:
         yield stored
         if snapshot.name and not done.value.error:
             self.last_loss = None
+            self.has_lost_to_fault &= not all(each.is_established for each in volume.others())
         self._cuts.popleft()[1](done.value.error)
 
     def _update_record(self) -> None:
@@ -330,6 +335,7 @@ class Keeper:
             return
         count = sum(bool(each.name) for each in self.index.snapshots)
         if cause is not None and (count or self.index.bookmarks or self.is_loading):
+            self.has_lost_to_fault |= bool(count) or self.is_loading
             self._note_loss(volume.reason("SNAPSHOTS_LOST", why=cause))
             volume.emit("SNAPSHOTS_LOST", why=cause.why, count=count)
         elif cause is not None and self._state.image_id:

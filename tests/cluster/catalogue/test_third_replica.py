@@ -426,6 +426,13 @@ def test_a_lack_beside_former_damage_does_not_bring_an_excluded_replica_back():
         assert cluster.volume.excluded == "c"
 
 
+@pytest.mark.parametrize("asked", ["move", "drain", "shrink"])
+def test_a_primary_that_has_lost_a_snapshot_to_a_fault_waits_for_an_absent_replica(asked):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.run("ab")
+    assert "db has lost a snapshot on a" in decide(cluster, has_lost_snapshot=True).why
+
+
 def test_a_primary_that_waits_for_a_snapshot_that_it_lacks_says_so():
     cluster = leaving_while_c_is_down("drain")
     cluster.silent_s["b"] = 100

@@ -313,14 +313,18 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_snapshot_that_a_new_replica_lack
 
 
 def damage_saved_block(node, block):
-    """Change the copy of a block that the node's snapshots have saved."""
+    """Change the copy of a block that the node's snapshots have saved. Return its file."""
     (path,) = (each for each in node.state_dir.rglob("*.delta") if block in each.read_bytes())
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"rot", path.read_bytes().index(block))
         os.fsync(file.fileno())
+    return path
 
 
-def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_restarts(nodes):
+@pytest.mark.parametrize("is_cut_short", [False, True])
+def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_restarts(
+    nodes, is_cut_short
+):
     ctl(nodes["alpha"], "create", "db", "4MiB", "replicas=2", "--nodes=alpha,beta")
     primary = wait_serving(nodes, "db")
     secondary = nodes["beta" if primary.name == "alpha" else "alpha"]
@@ -328,7 +332,7 @@ def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_r
     ctl(primary, "snapshot", "create", "db", "first")
     steps.write(primary, (0, 4096), volume="db")
     secondary.stop()
-    damage_saved_block(primary, content[:4096])
+    delta = damage_saved_block(primary, content[:4096])
     with pytest.raises(libnbd.load().Error):
         steps.read(primary, "db@first")
 
@@ -336,12 +340,15 @@ def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_r
     try:
         wait_for(lambda: "only good copy" in str(listed(primary, "db")), DEADLINE_S, "it waits")
         primary.stop()
+        if is_cut_short:
+            os.truncate(delta, 0)
         primary.start()
 
         def waits():
             volume = listed(primary, "db")
             assert secondary.name in volume["nodes"]
-            return "has an unverified snapshot" in str(volume)
+            flaw = "has lost a snapshot" if is_cut_short else "has an unverified snapshot"
+            return flaw in str(volume)
 
         wait_for(waits, DEADLINE_S, "it still waits")
         secondary.start()

@@ -82,6 +82,13 @@ class Primary:
     lacking: tuple[str, ...] = ()
     #: It lacks a snapshot, and another replica has had damage meanwhile.
     lacks_beside_damage: bool = False
+    #: Damage or a failing disk has cost it a snapshot, which it has not got back.
+    has_lost_snapshot: bool = False
+
+    @property
+    def needs_good_copy(self) -> bool:
+        """Whether an absent peer may have the only good copy of something."""
+        return self.report.may_have_damage or self.has_lost_snapshot
 
 
 def decide(
@@ -101,7 +108,7 @@ def decide(
     if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
         return find_second(view, volume, other, primary, random_id)
     if is_lost(view, volume, other, primary):
-        if report.may_have_damage and (trouble := awaits_good_copy(view, volume, other, primary)):
+        if primary.needs_good_copy and (trouble := awaits_good_copy(view, volume, other, primary)):
             return trouble
         return replace_lost(view, volume, other, primary, random_id)
     if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
@@ -194,7 +201,8 @@ def _go_on(
     if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
     if not move.is_replacement and is_lost(view, volume, leaving, primary):
-        if report.may_have_damage and (trouble := awaits_good_copy(view, volume, leaving, primary)):
+        trouble = awaits_good_copy(view, volume, leaving, primary)
+        if trouble and primary.needs_good_copy:
             return trouble
         return replace(volume, move=replace(move, is_replacement=True))
     if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
@@ -239,9 +247,13 @@ def awaits_good_copy(
 def _flaw_of(primary: Primary) -> str:
     """Return why the volume needs a good copy, as the predicate of a sentence."""
     report = primary.report
-    if not report.has_damage and report.has_unverified:
+    if report.has_damage:
+        return "has damage"
+    if report.has_unverified:
         return "has an unverified snapshot"
-    if not report.has_damage and primary.node in primary.lacking:
+    if primary.has_lost_snapshot:
+        return f"has lost a snapshot on {primary.node}"
+    if primary.node in primary.lacking:
         return f"lacks a snapshot on {primary.node}"
     return "has damage"
 
@@ -258,7 +270,7 @@ def _watch_relocation(
     if node != primary.node:
         if is_broken or not is_lost(view, volume, other, primary):
             return None
-        if primary.report.may_have_damage and awaits_good_copy(view, volume, other, primary):
+        if primary.needs_good_copy and awaits_good_copy(view, volume, other, primary):
             return replace(volume, relocation=None)
         return relocate_lost(view, volume, other, primary)
     if is_lost(view, volume, other, primary):

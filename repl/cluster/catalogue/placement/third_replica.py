@@ -280,7 +280,7 @@ def _awaits_good_copy(
         return None
     damaged = _others_damaged(view, volume, node, primary)
     # A restart makes a replica forget a snapshot's damage until the primary's fetch meets it again.
-    is_unproven = primary.lacks_beside_damage and not volume.excluded
+    is_unproven = (primary.lacks_beside_damage or primary.has_lost_snapshot) and not volume.excluded
     if damaged is None and not is_unproven:
         return None
     for other in _besides(volume, node):

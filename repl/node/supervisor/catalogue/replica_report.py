@@ -124,6 +124,12 @@ def lacking_nodes(status: VolumeStatus, node: str) -> tuple[str, ...]:
     return tuple(nodes)
 
 
+def has_lost_snapshot(status: VolumeStatus) -> bool:
+    """Return whether a fault has cost the replica a snapshot that another may still have."""
+    snapshots = status.get("snapshots")
+    return bool(snapshots and snapshots.get("lost_to_fault"))
+
+
 def _has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica has a snapshot that only another replica can confirm."""
     snapshots = status.get("snapshots")

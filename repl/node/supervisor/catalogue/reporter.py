@@ -241,6 +241,7 @@ class Reporter:
             damaged=replica_report.damaged_nodes(status),
             lacking=lacking,
             lacks_beside_damage=watch.lacks_beside_damage,
+            has_lost_snapshot=replica_report.has_lost_snapshot(status),
         )
 
 
