@@ -58,3 +58,43 @@ def test_a_change_of_the_sector_costs_no_snapshot(spoiled, change):
     wait_for(lambda: pair.alpha.events("SNAPSHOT_FETCHED"), what="the peer's replaces it")
     steps.assert_on_both(pair, {"old": content})
     assert not damaged_names(pair.alpha) and not pair.alpha.events("SNAPSHOTS_LOST")
+
+
+@pytest.fixture
+def shared():
+    """A pair, the disk of alpha's snapshots, and their content. Both share a saved block."""
+    with Pair.make((VolumeSpec("r0", steps.SIZE_BYTES),)) as pair, contextlib.ExitStack() as stack:
+        alpha = pair.alpha
+        disk = stack.enter_context(FailingDisk.make(alpha.folder / "disk"))
+        stack.callback(alpha.clean_up)
+        alpha.state_dir.mkdir(exist_ok=True, mode=0o700)
+        (alpha.state_dir / "snapshots").symlink_to(disk.mount)
+        pair.start_in_sync(primary=alpha)
+        content = steps.write(alpha, (0, MIB))
+        steps.create(alpha, "old")
+        steps.create(alpha, "new")
+        steps.write(alpha, (0, MIB))
+        yield pair, disk, content
+
+
+def spoil_saved(disk, block):
+    """Put a bad sector under the saved copy of a block."""
+    (path,) = (each for each in disk.shown.rglob("*.delta") if block in each.read_bytes())
+    offset = path.read_bytes().index(block)
+    disk.spoil(range(offset, offset + 512))
+    with (disk.mount / path.relative_to(disk.shown)).open("rb") as delta:
+        os.posix_fadvise(delta.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def test_a_rollback_marks_each_snapshot_that_shares_a_bad_sector(shared):
+    pair, disk, content = shared
+    pair.beta.stop()
+    spoil_saved(disk, content[MIB - 4096 : MIB])
+    assert pair.alpha.ctl("snapshot", "rollback", "r0", "new", "--confirm", "r0").returncode
+    assert damaged_names(pair.alpha) == ["old", "new"]
+
+
+def test_the_peer_supplies_a_saved_block_on_a_bad_sector(shared):
+    pair, disk, content = shared
+    spoil_saved(disk, content[MIB - 4096 : MIB])
+    assert steps.read(pair.alpha, "r0@new") == content

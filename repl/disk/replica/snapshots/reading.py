@@ -20,10 +20,11 @@ from repl.core.wire import DIGEST_BYTES
 from repl.disk.delta import chain
 from repl.disk.delta import format as formats
 from repl.disk.delta.delta import Delta
-from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Spoiled
+from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Damaged, Spoiled
 from repl.disk.replica.snapshots import records, transfer
 from repl.disk.replica.snapshots.area import Area, AreaView, read_readable
 from repl.disk.replica.snapshots.checking import Checker, Contradicted, blocks_of, correct_misreads
+from repl.disk.replica.snapshots.patience import describe
 from repl.disk.replica.uncached import digest_of
 
 #: One step of a rollback reads about this much, and zeroes at most that much behind the snapshot.
@@ -75,9 +76,13 @@ def read(
     while True:
         try:
             data = chain.read(find, read_backing, size_bytes, offset, length)
-        except formats.Damaged as error:
-            error.span = offset, length
-            raise
+        except OSError as error:
+            if not is_damage(error):
+                raise
+            # A bad sector under a saved block costs as much as a wrong checksum.
+            damage = error if isinstance(error, Damaged) else Damaged(describe(error))
+            damage.span = offset, length
+            raise damage from None
         if not (bad := wrong | unread):
             return data
         # A block that was saved meanwhile may have changed, so its digest proves nothing.
@@ -94,7 +99,7 @@ def read_around(
 
     Raises Contradicted, with the blocks that need a patch. Its `damage` names the first saved one.
     """
-    with contextlib.suppress(formats.Damaged):
+    with contextlib.suppress(Damaged):
         return read(area, snapshot_id, offset, length, checker)
     start, size_bytes = offset - offset % BLOCK_BYTES, _held(area, snapshot_id)[1].size_bytes
     data, lacking, damage = bytearray(), set(), ""
@@ -102,7 +107,7 @@ def read_around(
         block = bytearray(BLOCK_BYTES)
         try:
             block = read(area, snapshot_id, at, BLOCK_BYTES, checker)
-        except formats.Damaged as error:
+        except Damaged as error:
             checker.patch(at, block)
             if not checker.is_patched(at // BLOCK_BYTES):
                 lacking.add(at // BLOCK_BYTES)
@@ -238,7 +243,7 @@ def sum_up(
         for each in (snapshot_id, base_id):
             try:
                 both.append(read(area, each, offset, length))
-            except formats.Damaged as error:
+            except Damaged as error:
                 why = str(error.strerror)
                 damaged = {each: why} | dict(damaged_in(area, offset, length))
                 return SnapshotResult(error=why, damaged=tuple(damaged.items()))
