@@ -494,7 +494,11 @@ class SnapshotsStatus(TypedDict):
     ]
     loss: Annotated[ProblemStatus | None, "Why this node has lately had to delete some."]
     lost_to_fault: NotRequired[
-        Annotated[bool, "Whether damage or a failing disk has cost one that it has not got back."]
+        Annotated[
+            bool | None,
+            "Whether damage or a failing disk has cost one that it has not got back; null until "
+            "this node has opened them.",
+        ]
     ]
     not_moved: NotRequired[
         Annotated[ProblemStatus, "Why they are still in their former `snapshot_dir` on this node."]

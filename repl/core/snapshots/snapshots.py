@@ -474,7 +474,7 @@ class Snapshots(Feature):
             "doubted": len(self._doubted_ids().intersection(each.id for each in known)),
             "suspect": self._suspect_status(known),
             "loss": problem_status(keeper.last_loss),
-            "lost_to_fault": keeper.has_lost_to_fault,
+            "lost_to_fault": None if keeper.is_loading else keeper.has_lost_to_fault,
             "has_image": bool(self.state.image_id),
             "rollback": self.rollback.status(),
         }

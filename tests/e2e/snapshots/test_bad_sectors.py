@@ -5,9 +5,10 @@ import os
 
 import pytest
 
+from repl.node.supervisor.catalogue import replica_report
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
-from tests.e2e.snapshots.test_damage import damaged_names, new_store, restored
+from tests.e2e.snapshots.test_damage import assert_unreadable, damaged_names, new_store, restored
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
@@ -98,3 +99,20 @@ def test_the_peer_supplies_a_saved_block_on_a_bad_sector(shared):
     pair, disk, content = shared
     spoil_saved(disk, content[MIB - 4096 : MIB])
     assert steps.read(pair.alpha, "r0@new") == content
+
+
+def test_a_replica_may_have_damage_until_it_has_opened_its_snapshots(shared):
+    pair, disk, content = shared
+    alpha = pair.alpha
+    pair.beta.stop()
+    spoil_saved(disk, content[MIB - 4096 : MIB])
+    assert_unreadable(alpha, "r0@new", MIB - 4096)
+    alpha.stop()
+    disk.hold("read")
+    try:
+        alpha.start()
+        disk.wait_held("read")
+        status = alpha.wait_volume(lambda v: v.get("snapshots"), "is open")
+        assert replica_report.of_status(status, "alpha", None).may_have_damage
+    finally:
+        disk.release()

@@ -131,10 +131,12 @@ def has_lost_snapshot(status: VolumeStatus) -> bool:
 
 
 def _has_unverified(status: VolumeStatus) -> bool:
-    """Return whether the replica has a snapshot that only another replica can confirm."""
-    snapshots = status.get("snapshots")
+    """Return whether the replica may have a snapshot that only another replica can confirm."""
+    if not (snapshots := status.get("snapshots")):
+        return False
+    is_opening_area = snapshots.get("lost_to_fault", False) is None
     # "doubted" is the released JSON key for the number of unverified snapshots.
-    return bool(snapshots and snapshots.get("doubted"))
+    return is_opening_area or bool(snapshots.get("doubted"))
 
 
 def _lists_damage(status: VolumeStatus, node: str) -> bool:
