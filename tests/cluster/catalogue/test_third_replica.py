@@ -433,6 +433,18 @@ def test_a_primary_that_has_lost_a_snapshot_to_a_fault_waits_for_an_absent_repli
     assert "db has lost a snapshot on a" in decide(cluster, has_lost_snapshot=True).why
 
 
+@pytest.mark.parametrize("asked", ["move", "shrink"])
+def test_the_wait_for_a_lost_snapshot_lasts_until_the_returned_replica_has_supplied_it(asked):
+    cluster = leaving_while_c_is_down(asked)
+    cluster.silent_s["c"] = 0
+    cluster.run("abc")
+    cluster.change_replica("c", has_unverified=True)
+    assert "only good copy" in decide(cluster, has_lost_snapshot=True).why
+    cluster.change_replica("c", has_unverified=False)
+    assert "only good copy" in decide(cluster, has_lost_snapshot=True, lacking=("a", "b")).why
+    assert decide(cluster, has_lost_snapshot=True, lacking=("a",)).excluded == "c"
+
+
 def test_a_primary_that_waits_for_a_snapshot_that_it_lacks_says_so():
     cluster = leaving_while_c_is_down("drain")
     cluster.silent_s["b"] = 100

@@ -167,13 +167,25 @@ def why_needed(
     if leaving not in primary.report.three.in_sync:
         return None
     damaged = _others_damaged(view, volume, leaving, primary)
-    if damaged or not primary.lacks_beside_damage or volume.excluded or primary.node == leaving:
+    if damaged or volume.excluded or primary.node == leaving:
         return damaged
     # After a restart, the damaged replica reports nothing until the primary's fetch gets that far.
+    if not (primary.lacks_beside_damage or _may_hold_lost_snapshot(volume, leaving, own, primary)):
+        return None
     name = volume.name
     why = f"{primary.node} lacks a snapshot of {name}, and {leaving} may have the only good copy"
     advice = Step("let it fetch that snapshot", f"replctl status {name}", node=primary.node)
     return Trouble("MOVE_BLOCKED", why, Advice(advice))
+
+
+def _may_hold_lost_snapshot(
+    volume: VolumeEntry, node: str, own: ReplicaReport | None, primary: Primary
+) -> bool:
+    """Return whether only `node` may have a snapshot that a fault has cost the primary."""
+    # A replica can be in sync before it has opened its snapshots, and lists none until then.
+    has_listed = own is not None and node in own.three.in_sync and not own.has_unverified
+    do_others_lack = all(each in primary.lacking for each in volume.nodes_without(node))
+    return primary.has_lost_snapshot and (do_others_lack or not has_listed)
 
 
 def _others_damaged(
