@@ -416,11 +416,21 @@ class Exchange:
         self._fetch.advance()
         if keeper.is_loading:
             return
+        if keeper.has_lost_to_fault and self._holds_all():
+            keeper.has_lost_to_fault = False
+            self._volume.outbox.changed = True
         if not keeper.is_busy and not is_cutting:
             self._doubts_all &= keeper.has_area
             self._start_fetch()
             self._edit()
         self._tell()
+
+    def _holds_all(self) -> bool:
+        """Return whether each other replica has listed its snapshots, and this node has them."""
+        third = self._volume.third
+        is_third_heard = third is None or (third.is_established and self.of_extra is not None)
+        is_heard = self.is_current and is_third_heard
+        return is_heard and all(self._keeper.index.find(each.id) for each in self.known())
 
     def _edit(self) -> None:
         volume, keeper, index = self._volume, self._keeper, self._keeper.index

@@ -254,7 +254,6 @@ class Keeper:
     def forget_loss(self) -> None:
         """End the warning, because this node has fetched all that its peer has."""
         self.last_loss = None
-        self.has_lost_to_fault = False
 
     # Cutting.
 
@@ -317,7 +316,6 @@ class Keeper:
         yield stored
         if snapshot.name and not done.value.error:
             self.last_loss = None
-            self.has_lost_to_fault &= not all(each.is_established for each in volume.others())
         self._cuts.popleft()[1](done.value.error)
 
     def _update_record(self) -> None:

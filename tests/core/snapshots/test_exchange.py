@@ -32,6 +32,7 @@ class Scene:
             has_area=True,
             may_edit=False,
             is_loading=False,
+            has_lost_to_fault=False,
             is_busy=False,
             is_stuck=False,
         )
@@ -71,3 +72,14 @@ def test_a_comparison_that_fails_without_damage_is_repeated_only_after_a_wait():
     scene.volume.now += RETRY_S
     scene.poll()
     assert scene.submitted() == sums_of(NEWER, NEWER)
+
+
+def test_a_loss_to_a_fault_lasts_until_the_third_replica_has_listed_its_snapshots():
+    scene = Scene()
+    scene.keeper.has_lost_to_fault = True
+    scene.volume.third = mock.Mock(is_established=True)
+    scene.poll()
+    assert scene.keeper.has_lost_to_fault
+    scene.volume.third = None
+    scene.poll()
+    assert not scene.keeper.has_lost_to_fault

@@ -354,6 +354,7 @@ def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_r
         secondary.start()
         wait_listed(primary, "db", lambda v: secondary.name not in v["nodes"] and v["in_sync"])
         assert steps.read(wait_serving(nodes, "db"), "db@first") == content
+        assert primary.volume("db")["snapshots"]["lost_to_fault"] is False
     finally:
         nodes.start()
         ctl(primary, "node", "resume", secondary.name)
