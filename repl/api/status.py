@@ -9,6 +9,7 @@ from repl.api.schema import (
     PeerStatus,
     ProblemStatus,
     RollbackStatus,
+    SnapshotsStatus,
     VerifyRunStatus,
     VolumeStatus,
     VoterStatus,
@@ -132,6 +133,11 @@ def worker_transition(volume: VolumeStatus) -> str:
 def is_resuming(volume: VolumeStatus) -> bool:
     """Return whether clients are held until the role of a restarted node is decided."""
     return bool(volume.get("resume_pending") or volume["export"].get("pending"))
+
+
+def is_opening_area(snapshots: SnapshotsStatus) -> bool:
+    """Return whether the replica has yet to open its snapshots. It lists none until then."""
+    return snapshots.get("lost_to_fault", False) is None
 
 
 def rollback_of(volume: VolumeStatus) -> RollbackStatus | None:

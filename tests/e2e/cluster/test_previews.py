@@ -1,5 +1,6 @@
 """Dry runs and the only copy of a snapshot, on real daemons."""
 
+import contextlib
 import shutil
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
 from tests.e2e.snapshots import steps
 from tests.support import libnbd
 from tests.support.daemon import wait_for
+from tests.support.failing_disk import FailingDisk
 from tests.support.listing import code_of, ctl, error_of, follow, kept_by, listed, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_4, released_tree
@@ -177,6 +179,36 @@ def test_a_drain_within_a_node_keeps_the_only_good_copy_while_that_cannot_be_ope
     ctl(alpha, "volume", "start", "db")
     wait_for(lambda: backing_on(alpha) != old, deadline_s=60)
     assert steps.read(beta, "db@monday")[:4096] == content[:4096]
+
+
+def test_a_drain_within_a_node_waits_until_the_replica_has_opened_its_snapshots():
+    with Nodes.make(2, lease_s=2) as nodes, contextlib.ExitStack() as stack:
+        add_disks(nodes)
+        alpha, beta = nodes
+        disk = stack.enter_context(FailingDisk.make(alpha.folder / "disk"))
+        stack.callback(alpha.clean_up)
+        stack.callback(disk.release)
+        alpha.state_dir.mkdir(exist_ok=True, mode=0o700)
+        (alpha.state_dir / "snapshots").symlink_to(disk.mount)
+        start(nodes)
+        create(alpha)
+        take_only_on_alpha(nodes)
+        old = backing_on(alpha)
+        ctl(alpha, "switch", "db", "--to=beta")
+        alpha.stop()
+        ctl(beta, "disk", "drain", "alpha", str(old.parent), "--in-place", "--background")
+        disk.hold("read")
+        alpha.start()
+        disk.wait_held("read")
+
+        def is_decided():
+            return alpha.events("VOLUME_STOPPED") or "does not list" in str(listed(beta, "db"))
+
+        wait_for(is_decided, deadline_s=60)
+        assert not alpha.events("VOLUME_STOPPED")
+        disk.release()
+        wait_for(lambda: holders(alpha) == {"monday": ["alpha"]})
+        assert backing_on(alpha) == old
 
 
 def test_dry_runs_name_the_losses_refuse_like_the_request_and_change_nothing():

@@ -23,6 +23,7 @@ from repl.api.status import (
     is_connected,
     is_in_charge,
     is_in_sync,
+    is_opening_area,
     is_peer_in_sync,
     is_stopped,
 )
@@ -134,9 +135,8 @@ def _has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica may have a snapshot that only another replica can confirm."""
     if not (snapshots := status.get("snapshots")):
         return False
-    is_opening_area = snapshots.get("lost_to_fault", False) is None
     # "doubted" is the released JSON key for the number of unverified snapshots.
-    return is_opening_area or bool(snapshots.get("doubted"))
+    return is_opening_area(snapshots) or bool(snapshots.get("doubted"))
 
 
 def _lists_damage(status: VolumeStatus, node: str) -> bool:
