@@ -9,6 +9,7 @@ from repl.node.supervisor.catalogue import replica_report
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
 from tests.e2e.snapshots.test_damage import assert_unreadable, damaged_names, new_store, restored
+from tests.e2e.snapshots.test_reload_grace import write_options
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
@@ -116,3 +117,21 @@ def test_a_replica_may_have_damage_until_it_has_opened_its_snapshots(shared):
         assert replica_report.of_status(status, "alpha", None).may_have_damage
     finally:
         disk.release()
+
+
+def test_a_reload_lowers_no_limit_until_the_replica_has_opened_its_snapshots(shared):
+    pair, disk, _content = shared
+    alpha = pair.alpha
+    pair.beta.stop()
+    alpha.stop()
+    disk.hold("read")
+    try:
+        alpha.start()
+        disk.wait_held("read")
+        alpha.wait_volume(lambda v: v.get("snapshots"), "is open")
+        write_options(alpha, 'snapshot_size = "1MiB"')
+        reloaded = alpha.ctl("config", "reload")
+    finally:
+        disk.release()
+    assert "VOLUME_BUSY" in reloaded.stderr
+    assert sorted(steps.holders(alpha)) == ["new", "old"]
