@@ -1,5 +1,6 @@
 """The Controller service on three real nodes. Every call is made twice."""
 
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +14,7 @@ from tests.e2e.csi import sidecar_requests as sent
 from tests.e2e.csi.sidecar_requests import requirement, shipped_class
 from tests.support.csi import BLOCK, EXT4, driver_on
 from tests.support.daemon import MIB, wait_for
+from tests.support.failing_disk import FailingDisk
 from tests.support.listing import ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.three_replicas import wait_three
@@ -282,3 +284,27 @@ def test_a_class_gets_three_replicas_and_a_pod_on_the_follower_draws_the_primary
     assert wait_three(nodes, "three").primary is follower
     driver.until_done("ControllerUnpublishVolume", **published)
     driver.until_done("DeleteVolume", volume_id="three")
+
+
+@pytest.mark.slow
+def test_a_volume_is_not_deleted_before_it_has_opened_its_snapshots():
+    with Nodes.make(2, lease_s=2.0) as pair, contextlib.ExitStack() as stack:
+        alpha, beta = pair
+        disk = stack.enter_context(FailingDisk.make(alpha.folder / "disk"))
+        stack.callback(alpha.clean_up)
+        stack.callback(disk.release)
+        alpha.state_dir.mkdir(exist_ok=True, mode=0o700)
+        (alpha.state_dir / "snapshots").symlink_to(disk.mount)
+        pair.start()
+        wait_all_up(pair.all)
+        driver = stack.enter_context(driver_on(alpha))
+        driver.until_done("CreateVolume", **order("db"))
+        driver.CreateSnapshot(source_volume_id="db", name="monday")
+        beta.stop()
+        alpha.stop()
+        disk.hold("read")
+        alpha.start()
+        disk.wait_held("read")
+        alpha.wait_volume(lambda v: v.get("snapshots"), "is open", "db")
+        assert driver.status("DeleteVolume", volume_id="db") == "ABORTED"
+        assert listed(alpha, "db")
