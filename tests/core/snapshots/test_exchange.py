@@ -36,7 +36,7 @@ class Scene:
             is_busy=False,
             is_stuck=False,
         )
-        state = SimpleNamespace(keeps_snapshots=False)
+        state = SimpleNamespace(keeps_snapshots=False, target_ids=set())
         self.exchange = Exchange(self.volume, state, mock.Mock(), self.keeper, mock.Mock())
         listing = SnapshotListing(SNAPSHOTS, doubted=(OLDER, NEWER))
         body = decode_body(Type.SNAPSHOTS, encode_body(listing.to_json()))
