@@ -135,8 +135,8 @@ def _has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica may have a snapshot that only another replica can confirm."""
     if not (snapshots := status.get("snapshots")):
         return False
-    # "doubted" is the released JSON key for the number of unverified snapshots.
-    return is_opening_area(snapshots) or bool(snapshots.get("doubted"))
+    unverified_count = snapshots.get("doubted", 0)
+    return unverified_count > 0 or is_opening_area(snapshots)
 
 
 def _lists_damage(status: VolumeStatus, node: str) -> bool:
