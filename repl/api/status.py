@@ -136,7 +136,7 @@ def is_resuming(volume: VolumeStatus) -> bool:
 
 
 def is_opening_area(snapshots: SnapshotsStatus) -> bool:
-    """Return whether the replica has yet to open its snapshots. It lists none until then."""
+    """Return whether the replica has yet to open its snapshots. It counts none until then."""
     return snapshots.get("lost_to_fault", False) is None
 
 

@@ -10,11 +10,10 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import SnapshotList
 from repl.api.schema import HolderStatus, SnapshotEntry
-from repl.api.status import is_opening_area, read_volume
+from repl.api.status import read_volume
 from repl.csi.calls import CallFailed
 from repl.csi.protocol import Fields
 from repl.messages import pvc
-from repl.messages.errors import Refused
 
 DRIVER_NAME: Final = pvc.DRIVER_NAME
 #: Every node has this segment of the topology, and a volume needs no other.
@@ -62,11 +61,7 @@ class Cluster:
 
     def snapshots(self, name: str) -> dict[str, SnapshotEntry]:
         """Return the volume's snapshots by name."""
-        listing = self.client.run(SnapshotList(), name)
-        if is_opening_area(listing["summary"]):
-            what, why = f"The snapshots of {name} are not known yet.", "it is still opening them"
-            raise Refused(what, why, f"replctl status {name}", code="VOLUME_BUSY")
-        return {each["name"]: each for each in listing["snapshots"]}
+        return {each["name"]: each for each in self.client.run(SnapshotList(), name)["snapshots"]}
 
     def default_replicas(self) -> int:
         """Return how many replicas a volume gets whose StorageClass does not say."""

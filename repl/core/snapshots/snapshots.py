@@ -156,6 +156,11 @@ class Snapshots(Feature):
         return bool(self._volume.maps.changed.count)
 
     @property
+    def is_loading(self) -> bool:
+        """Whether this node has yet to open its snapshots. The index is empty until then."""
+        return self.keeper.is_loading
+
+    @property
     def is_area_stuck(self) -> bool:
         """Whether the snapshots' disk has stopped answering, so that a read of it would hang."""
         return self.keeper.is_stuck

@@ -271,7 +271,8 @@ CODES = {
     ),
     "VOLUME_BUSY": Code(
         error="A role change, the creation or the deletion of this volume is in progress. "
-        "Or its services have changed during the snapshot for a backup.",
+        "Or it is still opening its snapshots, "
+        "or its services have changed during the snapshot for a backup.",
         remedy=TEMPLATES["changing"],
     ),
     "PROMOTE_SETTLING": Code(

@@ -37,6 +37,7 @@ TEMPLATES: dict[str, Template | str] = {
     "snapshots-off": Template(
         "snapshot_size is 0 on {node}", *change_setting("{volume}", "snapshot_size", None)
     ),
+    "area-loading": Template("{node} is still opening them", AGAIN, _LOOK_AT_DISK),
     "area-stuck": Template("the disk of snapshot_dir on {node} does not answer", _LOOK_AT_DISK),
     "deletion-not-stored": Template(
         "{node} could not store the deletion, so {peer} may keep the snapshot",

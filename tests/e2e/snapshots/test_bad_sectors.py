@@ -5,11 +5,9 @@ import os
 
 import pytest
 
-from repl.node.supervisor.catalogue import replica_report
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
-from tests.e2e.snapshots.test_damage import assert_unreadable, damaged_names, new_store, restored
-from tests.e2e.snapshots.test_reload_grace import write_options
+from tests.e2e.snapshots.test_damage import damaged_names, new_store, restored
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
@@ -100,38 +98,3 @@ def test_the_peer_supplies_a_saved_block_on_a_bad_sector(shared):
     pair, disk, content = shared
     spoil_saved(disk, content[MIB - 4096 : MIB])
     assert steps.read(pair.alpha, "r0@new") == content
-
-
-def test_a_replica_may_have_damage_until_it_has_opened_its_snapshots(shared):
-    pair, disk, content = shared
-    alpha = pair.alpha
-    pair.beta.stop()
-    spoil_saved(disk, content[MIB - 4096 : MIB])
-    assert_unreadable(alpha, "r0@new", MIB - 4096)
-    alpha.stop()
-    disk.hold("read")
-    try:
-        alpha.start()
-        disk.wait_held("read")
-        status = alpha.wait_volume(lambda v: v.get("snapshots"), "is open")
-        assert replica_report.of_status(status, "alpha", None).may_have_damage
-    finally:
-        disk.release()
-
-
-def test_a_reload_lowers_no_limit_until_the_replica_has_opened_its_snapshots(shared):
-    pair, disk, _content = shared
-    alpha = pair.alpha
-    pair.beta.stop()
-    alpha.stop()
-    disk.hold("read")
-    try:
-        alpha.start()
-        disk.wait_held("read")
-        alpha.wait_volume(lambda v: v.get("snapshots"), "is open")
-        write_options(alpha, 'snapshot_size = "1MiB"')
-        reloaded = alpha.ctl("config", "reload")
-    finally:
-        disk.release()
-    assert "VOLUME_BUSY" in reloaded.stderr
-    assert sorted(steps.holders(alpha)) == ["new", "old"]

@@ -12,7 +12,6 @@ from repl.api.cluster_commands import KeptInventory
 from repl.api.commands import JsonObject, SnapshotList
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_opening_area
 from repl.cluster.catalogue.model import encoding, wastebasket
 from repl.cluster.catalogue.model.entries import Catalogue, NodeState, VolumeEntry
 from repl.cluster.catalogue.model.reports import ClusterView
@@ -121,8 +120,6 @@ class Inquiry:
         """Return a node's list of the volume's snapshots; None if it does not give one."""
         with contextlib.suppress(ReplError):
             listing = await self.run(node, SnapshotList(), volume.name, timeout_s)
-            if is_opening_area(listing["summary"]):
-                return None
             if int(listing["volume_id"], 16) in (0, volume.volume_id) or not volume.volume_id:
                 return listing
         return None

@@ -337,6 +337,8 @@ def _can_keep_trimmed(status: VolumeStatus) -> bool:
     if usage is None or status["problem"] is not None or "snapshots" not in status:
         return False
     snapshots = status["snapshots"]
+    if snapshots and is_opening_area(snapshots):
+        return False
     if not snapshots or not snapshots["count"]:
         return True
     needed_bytes = usage.allocated_bytes * (1 + SAVE_OVERHEAD_SHARE)

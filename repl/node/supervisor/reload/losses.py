@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.api.commands import SnapshotList
-from repl.api.status import is_in_sync, is_opening_area
+from repl.api.status import is_in_sync
 from repl.cluster.catalogue.model.wastebasket import DiscardCause
 from repl.config import snapshots
 from repl.config.retention import GRACE_S
@@ -168,15 +168,15 @@ async def _of_snapshots(
     try:
         listing = await worker.run(SnapshotList())
     except ReplError as error:
+        if error.code == "VOLUME_BUSY":
+            why = f"it may delete snapshots of {name}, which this node has not opened yet"
+            advice = f"wait, or stop {name} if their disk hangs. Then:  replctl config reload"
+            raise Refused(_REFUSED, why, advice, code=error.code) from None
         cause = (error.why or error.what).rstrip(".")
         things = f"snapshots of {name} that cannot be listed now ({cause})"
         subject = await _stored_subject(state_dir, old, new)
         # No refusal, because `snapshot_size = 0` is the way to open it without its snapshots.
         return Loss(subject, GRACE_S, things, remedy, is_smaller, is_shared=bool(new.peers))
-    if is_opening_area(listing["summary"]):
-        why = f"it may delete snapshots of {name}, which this node has not opened yet"
-        advice = f"wait, or stop {name} if their disk hangs. Then:  replctl config reload"
-        raise Refused(_REFUSED, why, advice, code="VOLUME_BUSY")
     held = [each for each in listing["snapshots"] if listing["node"] in each["nodes"]]
     displaced = snapshots.displaced(held, listing["summary"]["used_bytes"], limit_bytes)
     if is_smaller and displaced:

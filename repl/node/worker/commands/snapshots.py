@@ -38,13 +38,20 @@ LOADING_S: Final = 5.0
 
 
 async def _settled(call: Call) -> None:
-    """Wait until a worker that has just started or connected knows both nodes' snapshots."""
+    """Wait until a worker that has just started or connected knows both nodes' snapshots.
+
+    Raises Refused while it does not even know its own, or callers would take it to have none.
+    """
     snapshots = call.volume.snapshots
 
     async def attempt() -> Verdict | None:
         return None if snapshots.is_known else refused("VOLUME_BUSY", "")
 
     await retry(attempt, timeout_s=LOADING_S)
+    if snapshots.is_loading:
+        cause = reason("area-loading", volume=call.served.name, node=call.served.node)
+        what = f"The snapshots of {call.served.name} are not known yet"
+        require_granted(what, refused("VOLUME_BUSY", cause))
 
 
 def _is_served(call: Call, name: str) -> bool:
