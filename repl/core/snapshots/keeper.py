@@ -227,7 +227,7 @@ class Keeper:
         if holdings.index.live is None:
             self._gate.stop_saving()
         for snapshot, damage in given_up:
-            cause = quoted(damage) if damage else self._no_room()
+            cause = reason("snapshot-broken", damage=damage) if damage else self._no_room()
             if snapshot.name:
                 self.has_lost_to_fault |= bool(damage)
                 self._note_loss(volume.reason("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause))
@@ -239,8 +239,8 @@ class Keeper:
 
     def _no_room(self) -> Reason:
         if self.limit_bytes < self.bytes_max:
-            return reason("area-filesystem-full")
-        return reason("snapshots-at-limit", limit_bytes=self.limit_bytes)
+            return self._volume.reason("area-filesystem-full")
+        return self._volume.reason("snapshots-at-limit", limit_bytes=self.limit_bytes)
 
     def _note_loss(self, cause: Reason) -> None:
         self.last_loss = cause

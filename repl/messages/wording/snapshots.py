@@ -10,6 +10,7 @@ from repl.messages.wording import (
     UPGRADE_PEER,
     WAIT_IN_SYNC,
     Code,
+    StepsOf,
     Template,
 )
 
@@ -144,8 +145,11 @@ TEMPLATES: dict[str, Template | str] = {
     "its resync, and is then served",
     "image-before-resync": "the replica as it was before its resync",
     # Why snapshots are given up.
-    "snapshots-at-limit": "the snapshots have reached their limit of {limit_bytes:size}",
-    "area-filesystem-full": "the filesystem of snapshot_dir is full, apart from its reserve",
+    "snapshots-at-limit": "the snapshots have reached their limit of {limit_bytes:size} → "
+    + _MAKE_ROOM,
+    "area-filesystem-full": "the filesystem of snapshot_dir is full, apart from its reserve → "
+    + _MAKE_ROOM,
+    "snapshot-broken": Template("{damage}", _LOOK_AT_DISK),
     "area-hangs": "writes have waited {waited_s:.0f} s for the disk of snapshot_dir",
     "backing-untrusted": "they share their blocks with a replica that is no longer trusted",
     # Events.
@@ -158,7 +162,7 @@ TEMPLATES: dict[str, Template | str] = {
     "SNAPSHOT_DAMAGED": "snapshot {name} is damaged on {node}: {error}",
     "SNAPSHOT_SPACE_LOW": "the snapshots take {used_bytes:size} of {limit_bytes:size} on {node}. "
     "At the limit, the oldest is deleted → " + _MAKE_ROOM,
-    "SNAPSHOT_GIVEN_UP": "{node} had to delete snapshot {name}: {why} → " + _MAKE_ROOM,
+    "SNAPSHOT_GIVEN_UP": Template("{node} had to delete snapshot {name}: {why}", StepsOf("why")),
     "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
     "new one:  replctl snapshot create {volume} NAME",
     "SNAPSHOTS_LOST": Template(
@@ -241,7 +245,7 @@ CODES = {
             "error",
             "This node had to delete a snapshot, to free space or because it was damaged.",
         ),
-        remedy=f"{_ROOM_REMEDY} {_FETCHED}",
+        remedy=f"{_ROOM_REMEDY} After damage, look at that disk. {_FETCHED}",
     ),
     "SNAPSHOT_GONE": Code(
         event=("error", "The only copy of a snapshot was on a replica that was replaced."),

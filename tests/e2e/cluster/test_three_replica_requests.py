@@ -347,7 +347,7 @@ def test_a_drain_keeps_the_only_good_copy_of_a_snapshot_while_the_damaged_node_r
         def waits():
             volume = listed(primary, "db")
             assert secondary.name in volume["nodes"]
-            flaw = "has lost a snapshot" if is_cut_short else "has an unverified snapshot"
+            flaw = "has lost a snapshot" if is_cut_short else "has an unverified or"
             return flaw in str(volume)
 
         wait_for(waits, DEADLINE_S, "it still waits")

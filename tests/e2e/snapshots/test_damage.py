@@ -2,6 +2,7 @@
 
 import errno
 import json
+import os
 import subprocess
 
 import pytest
@@ -262,3 +263,21 @@ def test_a_verify_names_the_newest_copy_of_lost_data(served, tmp_path):
     with steps.connected(alpha) as handle:
         handle.pwrite(content[ONE : ONE + BLOCK], ONE)
     assert verify(alpha, exit_status=10)["lost_bytes"] == BLOCK
+
+
+def test_a_snapshot_that_is_deleted_for_damage_is_not_blamed_on_space(served):
+    alpha = served.alpha
+    content = steps.write(alpha, (0, MIB))
+    steps.create(alpha, "old")
+    steps.write(alpha, (0, MIB))
+    served.beta.stop()
+    alpha.stop()
+    (delta,) = (
+        each for each in alpha.state_dir.rglob("*.delta") if content[:64] in each.read_bytes()
+    )
+    os.truncate(delta, 0)
+    alpha.start()
+    status = alpha.wait_volume(lambda v: v.get("snapshots", {}).get("loss"), "shows the loss")
+    loss = status["snapshots"]["loss"]
+    assert loss["code"] == "SNAPSHOT_GIVEN_UP"
+    assert "dmesg" in loss["next"] and "snapshot_size" not in loss["next"]

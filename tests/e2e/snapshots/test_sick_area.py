@@ -33,6 +33,7 @@ def test_at_the_limit_the_oldest_snapshot_is_given_up_after_a_warning(served):
         found = node.wait_volume(lambda v: v["snapshots"]["loss"], "tells")["snapshots"]
         assert found["used_bytes"] <= found["limit_bytes"] == 10 * MIB
         assert [each["name"] for each in node.events(found["loss"]["code"])] == ["old"]
+        assert "replctl snapshot list r0" in found["loss"]["next"]
 
 
 @pytest.mark.slow

@@ -250,7 +250,7 @@ def _flaw_of(primary: Primary) -> str:
     if report.has_damage:
         return "has damage"
     if report.has_unverified:
-        return "has an unverified snapshot"
+        return "has an unverified or unopened snapshot"
     if primary.has_lost_snapshot:
         return f"has lost a snapshot on {primary.node}"
     if primary.node in primary.lacking:

@@ -201,7 +201,8 @@ def _others_damaged(
         return Trouble("MOVE_BLOCKED", why, f"repair the damage first:  replctl status {name}")
     # The other replica may have that damage too, and release 0.5 may not report it.
     if primary.report.has_unverified and primary.node != leaving:
-        why = f"{name} has an unverified snapshot, and {leaving} may have the only good copy"
+        flaw = "has an unverified or unopened snapshot"
+        why = f"{name} {flaw}, and {leaving} may have the only good copy"
         advice = f"wait until the nodes have compared it, or:  replctl verify {name} --heal"
         return Trouble("MOVE_BLOCKED", why, advice)
     return None

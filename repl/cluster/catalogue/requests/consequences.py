@@ -602,7 +602,7 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
             disk = shlex.quote(volume.relocation.newcomer.folder)
             advice = Advice(
                 Step(
-                    f"the move continues once {' or '.join(move.staying)} has fetched it",
+                    f"the move continues once {' or '.join(move.staying)} has a good copy",
                     f"replctl status {name}",
                 ),
                 Step(
@@ -612,7 +612,7 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
                     loses="that snapshot",
                 ),
             )
-            why = f"it has the only copy of the snapshot {each.name}"
+            why = f"no other node has a good copy of the snapshot {each.name}"
             raise Refused(what, why, advice, code="SNAPSHOTS_AT_STAKE")
 
 
