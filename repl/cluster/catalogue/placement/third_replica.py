@@ -134,8 +134,20 @@ def may_leave(volume: VolumeEntry, node: str, report: ReplicaReport) -> bool:
     return all(each in report.three.in_sync for each in volume.nodes_without(node))
 
 
-def is_copying_snapshots(view: ClusterView, volume: VolumeEntry, leaving: str) -> bool:
-    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold."""
+def is_copying_snapshots(
+    view: ClusterView, volume: VolumeEntry, leaving: str, report: ReplicaReport
+) -> bool:
+    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold.
+
+    report: the primary's. It shows a lack as soon as `leaving` has listed them, unlike the view.
+    """
+    own = view.report_of(volume.name, _replica_on(volume, leaving))
+    # Its report may be from a start that has not opened the replica yet.
+    may_be_opening = own and (own.is_opening_snapshots or leaving not in own.three.in_sync)
+    if may_be_opening and leaving in report.three.in_sync:
+        return True
+    if report.three.awaits_snapshots and leaving not in report.three.members[:1]:
+        return True
     reports = (view.report_of(volume.name, each) for each in _besides(volume, leaving))
     return any(each is not None and each.three.awaits_snapshots for each in reports)
 
@@ -167,12 +179,18 @@ def why_needed(
     if leaving not in primary.report.three.in_sync:
         return None
     damaged = _others_damaged(view, volume, leaving, primary)
-    if damaged or volume.excluded or primary.node == leaving:
+    if damaged or volume.excluded:
         return damaged
+    name = volume.name
+    if own is not None and own.is_opening_snapshots:
+        why = f"{leaving} is still opening its snapshots of {name}, and may have the only copy"
+        advice = Step("wait, or look at their disk", f"replctl status {name}", node=leaving)
+        return Trouble("MOVE_BLOCKED", why, Advice(advice))
+    if primary.node == leaving:
+        return None
     # After a restart, the damaged replica reports nothing until the primary's fetch gets that far.
     if not (primary.lacks_beside_damage or _may_hold_lost_snapshot(volume, leaving, own, primary)):
         return None
-    name = volume.name
     why = f"{primary.node} lacks a snapshot of {name}, and {leaving} may have the only good copy"
     advice = Step("let it fetch that snapshot", f"replctl status {name}", node=primary.node)
     return Trouble("MOVE_BLOCKED", why, Advice(advice))
@@ -338,7 +356,7 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
         return trouble
     if trouble := _why_needed_for_heal(view, volume, move, primary):
         return trouble
-    if not is_dead and is_copying_snapshots(view, volume, leaving.node):
+    if not is_dead and is_copying_snapshots(view, volume, leaving.node, report):
         return None
     newcomer = view.report_of(volume.name, move.newcomer)
     is_ready = newcomer is not None and newcomer.counter > 0 and newcomer.trouble is None
@@ -453,7 +471,8 @@ def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decisio
     if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
         return replace(volume, excluded="") if volume.excluded else trouble
     if not volume.excluded:
-        return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
+        is_copying = is_copying_snapshots(view, volume, node, report)
+        return None if is_copying else replace(volume, excluded=node)
     if not is_released(node, report):
         return None
     replicas = tuple(_besides(volume, node))

@@ -17,7 +17,7 @@ from repl.cluster.catalogue.model.reports import ClusterView, KeptReport
 from repl.cluster.catalogue.model.wastebasket import heirs_of, order_for
 from repl.cluster.catalogue.placement import placement, third_replica
 from repl.cluster.catalogue.requests import expiry
-from repl.cluster.catalogue.requests.answers import Answers, use_on
+from repl.cluster.catalogue.requests.answers import Answers, reports_in, use_on
 from repl.cluster.catalogue.requests.preview import (
     BRIEF_ROWS,
     LostBackup,
@@ -576,6 +576,30 @@ def require_second_copies(preview: Preview, subject: str) -> None:
                     f"replctl status {preview.snapshots[0].volume}",
                 ),
                 Step(f"or repeat the command with --confirm {subject}", loses="that snapshot"),
+            ),
+            code="SNAPSHOTS_AT_STAKE",
+        )
+
+
+def unlisted(moves: Iterable[MoveReplica], preview: Preview) -> list[MoveReplica]:
+    """Return the moves whose leaving node has not listed its snapshots, and is not asked again."""
+    unknown = (each for each in moves if Unknown(each.volume.name, each.leaving) in preview.unknown)
+    return [each for each in unknown if not each.is_in_place]
+
+
+def require_not_running(
+    move: MoveReplica, answers: Answers, preview: Preview, subject: str
+) -> None:
+    """Raise NotConfirmed if an `unlisted` replica runs, so that it can soon list its snapshots."""
+    report = reports_in(answers).get(move.leaving)
+    if report is not None and not (report.is_unusable or report.is_stopped):
+        look = f"replctl status {move.volume.name}"
+        raise NotConfirmed(
+            "Not done: this may remove the only copy of a snapshot.",
+            describe(preview),
+            Advice(
+                Step("let that replica open its snapshots first", look, node=move.leaving),
+                Step(f"or repeat the command with --confirm {subject}", loses="such a snapshot"),
             ),
             code="SNAPSHOTS_AT_STAKE",
         )

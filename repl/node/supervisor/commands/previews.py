@@ -74,8 +74,7 @@ async def require_harmless_shrink(
     """Raise NotConfirmed if a new request for two replicas removes the only copy of a snapshot."""
     if not old.is_shrinking:
         view = participant.copy.view()
-        preview = await _only_copies(participant, view, [consequences.shrink_in(view, new)])
-        consequences.require_second_copies(preview, new.name)
+        await _only_copies(participant, view, [consequences.shrink_in(view, new)], new.name)
 
 
 async def of_deletion(participant: Participant, request: Delete) -> Preview:
@@ -175,17 +174,32 @@ async def of_drain(
 
 
 async def _only_copies(
-    participant: Participant, view: ClusterView, moves: Sequence[MoveReplica | CancelMove | None]
+    participant: Participant,
+    view: ClusterView,
+    moves: Sequence[MoveReplica | CancelMove | None],
+    subject: str,
+    *,
+    is_confirmed: bool = False,
 ) -> Preview:
-    """Return the preview of those moves that can remove the only copy of a snapshot."""
+    """Return the preview of those moves that can remove the only copy of a snapshot.
+
+    Raises NotConfirmed if one would, or may. subject: the name that confirms the command.
+    """
     risky = [
-        (each.volume, each)
+        each
         for each in moves
         if isinstance(each, MoveReplica)
         and view.is_up(each.leaving)
         and not consequences.waits_for_snapshots(each)
     ]
-    return await _of_volumes(participant, view, risky)
+    preview = await _of_volumes(participant, view, [(each.volume, each) for each in risky])
+    if not is_confirmed:
+        consequences.require_second_copies(preview, subject)
+        unlisted = consequences.unlisted(risky, preview)
+        asked = (participant.inquiry.answers(each.volume, [each.leaving]) for each in unlisted)
+        for move, answers in zip(unlisted, await asyncio.gather(*asked), strict=True):
+            consequences.require_not_running(move, answers, preview, subject)
+    return preview
 
 
 async def confirm_move(
@@ -193,9 +207,8 @@ async def confirm_move(
 ) -> tuple[str, ...]:
     """Return the ids of the snapshots whose only copy a move may remove. Raises ReplError."""
     view, volume = await rehearse(participant, decide)
-    preview = await _only_copies(participant, view, [consequences.move_in(view, volume)])
-    if not is_confirmed:
-        consequences.require_second_copies(preview, volume.name)
+    moves = [consequences.move_in(view, volume)]
+    preview = await _only_copies(participant, view, moves, volume.name, is_confirmed=is_confirmed)
     return tuple(each.id for each in preview.snapshots)
 
 
@@ -209,9 +222,7 @@ async def confirm_drain(
     """Record for each volume which snapshots a drain may remove for good. Raises ReplError."""
     view, node = await _drained(participant, decide)
     moves = consequences.moves_from(view, node.name, path)
-    preview = await _only_copies(participant, view, moves)
-    if not is_confirmed:
-        consequences.require_second_copies(preview, node.name)
+    preview = await _only_copies(participant, view, moves, node.name, is_confirmed=is_confirmed)
     for move in moves:
         volume = move.volume
         ids = tuple(each.id for each in preview.snapshots if each.volume == volume.name)
