@@ -156,11 +156,6 @@ class Snapshots(Feature):
         return bool(self._volume.maps.changed.count)
 
     @property
-    def is_loading(self) -> bool:
-        """Whether this node has yet to open its snapshots. The index is empty until then."""
-        return self.keeper.is_loading
-
-    @property
     def is_area_stuck(self) -> bool:
         """Whether the snapshots' disk has stopped answering, so that a read of it would hang."""
         return self.keeper.is_stuck
@@ -395,6 +390,12 @@ class Snapshots(Feature):
         return not self.keeper.is_loading and (
             self.exchange.is_current or not self.exchange.is_expected
         )
+
+    def may_list(self) -> Verdict:
+        """Refuse while the area is being loaded, because the index is empty until then."""
+        if self.keeper.is_loading:
+            return refused("VOLUME_BUSY", self._volume.reason("area-loading"))
+        return granted()
 
     def listing(self) -> list[dict[str, Any]]:
         """Return an object for each snapshot that either node holds, oldest first."""

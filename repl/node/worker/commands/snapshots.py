@@ -48,10 +48,8 @@ async def _settled(call: Call) -> None:
         return None if snapshots.is_known else refused("VOLUME_BUSY", "")
 
     await retry(attempt, timeout_s=LOADING_S)
-    if snapshots.is_loading:
-        cause = reason("area-loading", volume=call.served.name, node=call.served.node)
-        what = f"The snapshots of {call.served.name} are not known yet"
-        require_granted(what, refused("VOLUME_BUSY", cause))
+    what = f"The snapshots of {call.served.name} are not known yet"
+    require_granted(what, snapshots.may_list())
 
 
 def _is_served(call: Call, name: str) -> bool:
