@@ -16,7 +16,6 @@ from repl.cluster.catalogue.placement.stalls import Stall
 from repl.cluster.catalogue.requests import effects, orders
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.three import GIB, Cluster
-from tests.support.replica_reports import changed_report
 
 REPLACE_AFTER_S = 1800
 
@@ -585,26 +584,6 @@ def test_no_replica_leaves_while_another_copies_snapshots(leaving):
     cluster.run("abc")
     cluster.change_replica("b", awaits_snapshots=True)
     assert (decide(cluster), handover(cluster)) == (None, None)
-
-
-@pytest.mark.parametrize("leaving", "abc")
-def test_no_replica_leaves_while_it_opens_its_snapshots(leaving):
-    cluster = Cluster().create("abc")
-    move(cluster, leaving, "d")
-    cluster.run("abc")
-    cluster.change_replica(leaving, has_unverified=True, awaits_snapshots=True)
-    assert "still opening" in decide(cluster).why
-    assert handover(cluster) is None
-
-
-@pytest.mark.parametrize("leaving", "bc")
-def test_no_replica_leaves_while_only_the_primary_knows_of_its_lack(leaving):
-    cluster = Cluster().create("abc")
-    move(cluster, leaving, "d")
-    cluster.run("abc")
-    report = changed_report(cluster.replica("a"), awaits_snapshots=True)
-    assert decide(cluster, report=report) is None
-    assert handovers.due(cluster.view, cluster.volume, "a", report) is None
 
 
 def test_a_cancelled_move_takes_the_old_replica_back_and_retires_the_newcomer():

@@ -20,7 +20,6 @@ from tests.support.failing_disk import FailingDisk
 from tests.support.listing import code_of, ctl, error_of, follow, kept_by, listed, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_4, released_tree
-from tests.support.three_replicas import create_three, wait_three
 
 pytestmark = pytest.mark.slow
 
@@ -210,64 +209,6 @@ def test_a_drain_within_a_node_waits_until_the_replica_has_opened_its_snapshots(
         disk.release()
         wait_for(lambda: holders(alpha) == {"monday": ["alpha"]})
         assert backing_on(alpha) == old
-
-
-@pytest.fixture
-def opening_follower():
-    """Three replicas in sync, and the disk that keeps alpha from opening the only `monday`."""
-    with Nodes.make(4, lease_s=2) as nodes, contextlib.ExitStack() as stack:
-        alpha, beta, gamma, _delta = nodes
-        disk = stack.enter_context(FailingDisk.make(alpha.folder / "disk"))
-        stack.callback(alpha.clean_up)
-        stack.callback(disk.release)
-        alpha.state_dir.mkdir(exist_ok=True, mode=0o700)
-        (alpha.state_dir / "snapshots").symlink_to(disk.mount)
-        start(nodes)
-        create_three(nodes, "db", "--nodes=alpha,beta,gamma")
-        ctl(alpha, "switch", "db", "--to=alpha")
-        wait_three(nodes, "db")
-        obstacles = break_snapshots(beta), break_snapshots(gamma)
-        ctl(alpha, "snapshot", "create", "db", "monday")
-        ctl(alpha, "switch", "db", "--to=beta")
-        wait_three(nodes, "db")
-        alpha.stop()
-        beta.wait_volume(lambda v: "gamma" in v["replicas"]["members"], "has a secondary", "db")
-        for obstacle in obstacles:
-            obstacle.unlink()
-        disk.hold("read")
-        alpha.start()
-        disk.wait_held("read")
-        assert wait_three(nodes, "db").follower is alpha
-        yield beta, disk
-
-
-REMOVALS = {
-    "move": ("move", "db", "--from=alpha"),
-    "shrink": ("set", "db", "replicas=2"),
-    "drain": ("node", "drain", "alpha", "--replicas"),
-}
-
-
-def test_the_removal_of_a_follower_that_is_opening_its_snapshots_asks_first(opening_follower):
-    beta, _disk = opening_follower
-    for request in REMOVALS.values():
-        assert code_of(beta, *request, "--background") == "SNAPSHOTS_AT_STAKE"
-
-
-@pytest.mark.parametrize("change", ["move", "shrink"])
-def test_a_follower_leaves_only_when_it_has_opened_and_supplied_its_snapshots(
-    opening_follower, change
-):
-    beta, disk = opening_follower
-    ctl(beta, *REMOVALS[change], "--confirm=db", "--background")
-
-    def has_left(volume):
-        return "alpha" not in volume["nodes"]
-
-    wait_listed(beta, "db", lambda volume: has_left(volume) or "still opening" in str(volume))
-    disk.release()
-    wait_listed(beta, "db", has_left)
-    assert list(holders(beta)) == ["monday"]
 
 
 def test_dry_runs_name_the_losses_refuse_like_the_request_and_change_nothing():

@@ -302,7 +302,7 @@ class VolumeEntry:
     setbacks: tuple[Setback, ...] = ()
     #: A replica is to be built anew on its own node. `leaving` is the newcomer's node.
     relocation: Move | None = None
-    #: The ids of the snapshots whose only copy a relocation may remove, as an operator confirmed.
+    #: The ids of the snapshots whose only copy may leave with a replica, as an operator confirmed.
     expendable_snapshots: tuple[str, ...] = ()
     #: The wall-clock time of its first write, but at least `next_s` of the horizon then.
     born_s: int = 0

@@ -180,8 +180,7 @@ class ThreeReplicas:
     is_follower: bool = False
     #: The node that its worker links to besides its `peer`, or "".
     third: str = ""
-    #: It lacks snapshots that its peer has, and has not given up copying them. Or it has yet to
-    #: open its own.
+    #: It lacks snapshots that its peer has, and has not given up copying them.
     awaits_snapshots: bool = False
 
     @property
@@ -267,11 +266,6 @@ class ReplicaReport:
     def may_have_damage(self) -> bool:
         """Whether it may need a good copy. After a restart, a damaged snapshot is unverified."""
         return self.has_damage or self.has_unverified
-
-    @property
-    def is_opening_snapshots(self) -> bool:
-        """With three replicas only. It also holds during a fetch beside an unverified snapshot."""
-        return self.has_unverified and self.three.awaits_snapshots
 
     @property
     def is_unusable(self) -> bool:

@@ -64,7 +64,7 @@ def _among_three(
     if volume.creation is not None:
         return None
     leaving = _leaving(view, volume, report)
-    if leaving and third_replica.is_copying_snapshots(view, volume, leaving, report):
+    if leaving and third_replica.is_copying_snapshots(view, volume, leaving):
         leaving = ""  # no node can copy a snapshot from a follower
 
     def standing(each: str) -> _Standing:

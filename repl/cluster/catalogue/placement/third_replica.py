@@ -134,20 +134,8 @@ def may_leave(volume: VolumeEntry, node: str, report: ReplicaReport) -> bool:
     return all(each in report.three.in_sync for each in volume.nodes_without(node))
 
 
-def is_copying_snapshots(
-    view: ClusterView, volume: VolumeEntry, leaving: str, report: ReplicaReport
-) -> bool:
-    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold.
-
-    report: the primary's. It shows a lack as soon as `leaving` has listed them, unlike the view.
-    """
-    own = view.report_of(volume.name, _replica_on(volume, leaving))
-    # Its report may be from a start that has not opened the replica yet.
-    may_be_opening = own and (own.is_opening_snapshots or leaving not in own.three.in_sync)
-    if may_be_opening and leaving in report.three.in_sync:
-        return True
-    if report.three.awaits_snapshots and leaving not in report.three.members[:1]:
-        return True
+def is_copying_snapshots(view: ClusterView, volume: VolumeEntry, leaving: str) -> bool:
+    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold."""
     reports = (view.report_of(volume.name, each) for each in _besides(volume, leaving))
     return any(each is not None and each.three.awaits_snapshots for each in reports)
 
@@ -179,18 +167,12 @@ def why_needed(
     if leaving not in primary.report.three.in_sync:
         return None
     damaged = _others_damaged(view, volume, leaving, primary)
-    if damaged or volume.excluded:
+    if damaged or volume.excluded or primary.node == leaving:
         return damaged
-    name = volume.name
-    if own is not None and own.is_opening_snapshots:
-        why = f"{leaving} is still opening its snapshots of {name}, and may have the only copy"
-        advice = Step("wait, or look at their disk", f"replctl status {name}", node=leaving)
-        return Trouble("MOVE_BLOCKED", why, Advice(advice))
-    if primary.node == leaving:
-        return None
     # After a restart, the damaged replica reports nothing until the primary's fetch gets that far.
     if not (primary.lacks_beside_damage or _may_hold_lost_snapshot(volume, leaving, own, primary)):
         return None
+    name = volume.name
     why = f"{primary.node} lacks a snapshot of {name}, and {leaving} may have the only good copy"
     advice = Step("let it fetch that snapshot", f"replctl status {name}", node=primary.node)
     return Trouble("MOVE_BLOCKED", why, Advice(advice))
@@ -356,7 +338,7 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
         return trouble
     if trouble := _why_needed_for_heal(view, volume, move, primary):
         return trouble
-    if not is_dead and is_copying_snapshots(view, volume, leaving.node, report):
+    if not is_dead and is_copying_snapshots(view, volume, leaving.node):
         return None
     newcomer = view.report_of(volume.name, move.newcomer)
     is_ready = newcomer is not None and newcomer.counter > 0 and newcomer.trouble is None
@@ -384,7 +366,7 @@ def _finish(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
     # The newest replica comes last, so that a wait knows which one it must hear from.
     replicas = (*_besides(volume, leaving.node), move.newcomer)
     moved = replace(volume, replicas=replicas, excluded="", is_growing=False, setbacks=())
-    return rebuilding.retire(moved, leaving, primary)
+    return rebuilding.retire(replace(moved, expendable_snapshots=()), leaving, primary)
 
 
 def _call_off(volume: VolumeEntry, move: Move, primary: Primary) -> Decision:
@@ -471,12 +453,12 @@ def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decisio
     if trouble := _awaits_good_copy(view, volume, _replica_on(volume, node), primary):
         return replace(volume, excluded="") if volume.excluded else trouble
     if not volume.excluded:
-        is_copying = is_copying_snapshots(view, volume, node, report)
-        return None if is_copying else replace(volume, excluded=node)
+        return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
     if not is_released(node, report):
         return None
     replicas = tuple(_besides(volume, node))
     pair = replace(volume, replicas=replicas, is_shrinking=False, excluded="", setbacks=())
+    pair = replace(pair, expendable_snapshots=())
     return rebuilding.retire(pair, _replica_on(volume, node), primary)
 
 

@@ -91,7 +91,7 @@ class Participant:
         # Those that write to etcd.
         self._publisher = Publisher(self.node, self.copy)
         self._upkeep = Upkeep(reloader, reconciler, wastebasket, self._publisher)
-        self._rebuilder = Rebuilder(volumes, reconciler, self._reporter)
+        self._rebuilder = Rebuilder(volumes, reconciler, self._reporter, self.inquiry)
 
         reloader.follow(lambda _config: pace.measure_soon())
         volumes.usage.sharing.watchers.append(pace.measure_soon)

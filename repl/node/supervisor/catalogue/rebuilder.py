@@ -11,6 +11,8 @@ from repl.cluster.catalogue.model.reports import (
 from repl.cluster.catalogue.placement import rebuilding, third_replica
 from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.node.supervisor.catalogue.copy import random_id
+from repl.node.supervisor.catalogue.exclusions import Exclusions
+from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.reporter import Reporter
 from repl.node.supervisor.volumes import SupervisedVolumes
@@ -23,12 +25,17 @@ class Rebuilder:
     """
 
     def __init__(
-        self, volumes: SupervisedVolumes, reconciler: Reconciler, reporter: Reporter
+        self,
+        volumes: SupervisedVolumes,
+        reconciler: Reconciler,
+        reporter: Reporter,
+        inquiry: Inquiry,
     ) -> None:
         self._volumes = volumes
         self._reconciler = reconciler
         self._copy = reconciler.copy
         self._reporter = reporter
+        self._exclusions = Exclusions(inquiry)
 
     def find_due(self, view: ClusterView) -> list[str]:
         """Return the volumes that may have work, and forget what held up the others."""
@@ -38,6 +45,7 @@ class Rebuilder:
             if name not in due:
                 watch.rebuild_trouble = None
                 watch.obstacles = {}
+        self._exclusions.keep_only(due)
         return due
 
     async def advance(self, view: ClusterView, name: str) -> None:
@@ -87,6 +95,8 @@ class Rebuilder:
             return None
         decide = third_replica.decide if entry.has_three else rebuilding.decide
         decided = decide(view, entry, primary, random_id)
+        if isinstance(decided, VolumeEntry):
+            decided = self._exclusions.checked(view, entry, decided, primary.report)
         moves = rebuilding.unstable_moves(view, entry, primary, random_id)
         watch = self._reporter.watches[name]
         watch.obstacles = {node: each for node, each in moves.items() if isinstance(each, Trouble)}

@@ -363,8 +363,6 @@ def _three_of(status: VolumeStatus, node: str) -> ThreeReplicas:
 
 def _awaits_snapshots(status: VolumeStatus, node: str) -> bool:
     snapshots = status.get("snapshots")
-    if snapshots and is_opening_area(snapshots):
-        return True
     if not snapshots or not snapshots["lacking_here"]:
         return False
     return all(each["node"] != node for each in snapshots.get("missing", ()))

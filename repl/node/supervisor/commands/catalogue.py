@@ -389,8 +389,10 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     change = ChangeSettings.seen_in(participant.copy.view(), old, new)
     if consequences.may_drop_snapshots(change) and not command.confirm:
         seen = await survey(participant.inquiry, old, with_snapshots=True)
-    if not command.confirm:
-        await previews.require_harmless_shrink(participant, old, new)
+    expendable: tuple[str, ...] | None = None
+    # A repeated request changes the confirmation only if it gives one.
+    if count == 2 and not command.only_wait and (command.confirm or not old.is_shrinking):
+        expendable = await previews.confirm_shrink(participant, new, is_confirmed=command.confirm)
     backups = await forecast(participant.inquiry, participant.copy.view(), old, new)
     uses = await _uses_of_added(participant, participant.copy.view(), new)
 
@@ -401,6 +403,8 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         if not command.confirm:
             decided = ChangeSettings.seen_in(view, volume, changed, backups)
             consequences.require_harmless(decided, seen)
+        if expendable is not None and changed.is_shrinking:
+            return replace(changed, expendable_snapshots=expendable)
         return changed
 
     entry, is_changed = await _changed(participant, command, old, decide)
@@ -502,9 +506,10 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
 
     def decide_with_confirmation(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         moving = decide(view, volume)
-        if moving == volume and moving.relocation is None:
+        is_checked_again = bool(moving.relocation or (moving.move and moving.has_three))
+        if moving == volume and not is_checked_again:
             return volume
-        return replace(moving, expendable_snapshots=expendable if moving.relocation else ())
+        return replace(moving, expendable_snapshots=expendable if is_checked_again else ())
 
     entry, is_changed = await _changed(participant, command, target, decide_with_confirmation)
     if not command.only_wait:

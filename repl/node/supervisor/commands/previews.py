@@ -68,13 +68,14 @@ async def of_settings(
     return consequences.of(replace(change, shrink=shrink), seen)
 
 
-async def require_harmless_shrink(
-    participant: Participant, old: VolumeEntry, new: VolumeEntry
-) -> None:
-    """Raise NotConfirmed if a new request for two replicas removes the only copy of a snapshot."""
-    if not old.is_shrinking:
-        view = participant.copy.view()
-        await _only_copies(participant, view, [consequences.shrink_in(view, new)], new.name)
+async def confirm_shrink(
+    participant: Participant, new: VolumeEntry, *, is_confirmed: bool
+) -> tuple[str, ...]:
+    """Like `confirm_move`, for the entry of a request for two replicas."""
+    view = participant.copy.view()
+    moves = [consequences.shrink_in(view, new)]
+    preview = await _only_copies(participant, view, moves, new.name, is_confirmed=is_confirmed)
+    return tuple(each.id for each in preview.snapshots)
 
 
 async def of_deletion(participant: Participant, request: Delete) -> Preview:
@@ -228,7 +229,7 @@ async def confirm_drain(
         ids = tuple(each.id for each in preview.snapshots if each.volume == volume.name)
         if (
             isinstance(move, MoveReplica)
-            and move.is_in_place
+            and (move.is_in_place or volume.has_three)
             and ids != volume.expendable_snapshots
         ):
             await participant.copy.change(partial(_with_expendable, volume=volume, ids=ids))

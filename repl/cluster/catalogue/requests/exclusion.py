@@ -1,0 +1,66 @@
+"""The last check before one of three replicas is excluded: does it have a snapshot's only copy?
+
+The request has checked that too, but the exclusion may come hours later.
+"""
+
+from __future__ import annotations
+
+from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.requests import consequences
+from repl.cluster.catalogue.requests.consequences import MoveReplica, Seen
+from repl.messages.steps import Advice, Step
+
+
+def to_check(
+    view: ClusterView, old: VolumeEntry, new: VolumeEntry, report: ReplicaReport
+) -> MoveReplica | None:
+    """Return the removal that the primary's step from `old` to `new` begins, if that can wait.
+
+    report: the primary's.
+    """
+    leaving, move = new.excluded, new.move
+    if leaving in ("", old.excluded):
+        return None
+    # A rebuild is urgent, and a newcomer that has joined needs the place.
+    if move is not None and (move.is_replacement or move.newcomer.node in report.three.named):
+        return None
+    removal = MoveReplica(view, old, leaving, is_in_place=False)
+    return removal if leaving in report.three.in_sync or _is_running(removal) else None
+
+
+def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Trouble | None:
+    """Return a trouble if the removal may lose a snapshot that no confirmation covers."""
+    volume, leaving = removal.volume, removal.leaving
+    name = volume.name
+    if seen.listings.get(leaving) is None:
+        # A replica that hangs must be able to go.
+        if leaving not in report.three.in_sync and seen.uses.get(leaving) is None:
+            return None
+        why = f"{leaving} does not list its snapshots of {name}, and may have the only copy of one"
+        look = Step("see the cause", f"replctl snapshot list {name}", node=leaving)
+        return Trouble("MOVE_BLOCKED", why, Advice(look))
+    at_stake = consequences.of(removal, seen).snapshots
+    if unconfirmed := [each for each in at_stake if each.id not in volume.expendable_snapshots]:
+        why = f"no node but {leaving} has a good copy of the snapshot {name}@{unconfirmed[0].name}"
+        request = f"move {name} --from {leaving}" if volume.move else f"set {name} replicas=2"
+        # Release 0.5 would not record the confirmation.
+        primary = report.three.members[0]
+        advice = Advice(
+            Step("let another node fetch it", f"replctl status {name}"),
+            Step(
+                "or go on without it",
+                f"replctl {request} --confirm {name}",
+                node=primary,
+                loses="that snapshot",
+            ),
+        )
+        return Trouble("SNAPSHOTS_AT_STAKE", why, advice)
+    return None
+
+
+def _is_running(removal: MoveReplica) -> bool:
+    replica = removal.volume.replica_on(removal.leaving)
+    assert replica is not None
+    own = removal.view.report_of(removal.volume.name, replica)
+    return own is not None and not (own.is_unusable or own.is_stopped)
