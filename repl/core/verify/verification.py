@@ -484,14 +484,20 @@ class Verification(Feature):
 
     def _forget_former_replicas(self) -> None:
         """Take the damage of a third replica off the list when the volume no longer has it."""
-        volume = self._volume
-        self._has_had_three |= volume.third is not None
-        if not (self._has_had_three and self.results.damage and volume.is_primary):
-            return
+        self._has_had_three |= self._volume.third is not None
+        if self._volume.is_primary and (results := self._without_former()) is not self.results:
+            self._change(results)
+
+    def _without_former(self) -> Results:
+        """Return the results without the damage of a third replica that has left."""
+        volume, results = self._volume, self.results
+        if not (self._has_had_three and results.damage):
+            return results
         present = {*report.node_names(volume), *volume.record.generation.named}
         for each in self.results.damage:
             if each.node_id not in present:
-                self._change(self.results.without_damage_of(each.node_id))
+                results = results.without_damage_of(each.node_id)
+        return results
 
     # The leader's work.
 
@@ -810,7 +816,9 @@ class Verification(Feature):
         if self.results.is_blank and not snapshots:
             return None
         obstacle = self._obstacle()
-        found = report.status(self._volume, self.results, self._progress, obstacle, ranges_max)
+        # Until the primary has taken it off the list, such damage would seem to be this replica's.
+        results = self._without_former()
+        found = report.status(self._volume, results, self._progress, obstacle, ranges_max)
         return found | {"damaged_snapshots": snapshots[:ranges_max]}
 
     def status_fields(self) -> dict[str, Any]:

@@ -226,6 +226,28 @@ def test_a_shrink_keeps_the_only_good_copy_of_a_block_while_the_secondary_restar
     assert steps.read(wait_serving(nodes, "db"), "db") == content
 
 
+@pytest.mark.parametrize("on_primary", [(), (1, 2)])
+def test_a_shrink_ends_beside_damage_of_the_replica_that_leaves(nodes, on_primary):
+    primary, _secondary, follower = roles = create_three(nodes, "db", FIRST_THREE)
+    content = steps.write(primary, (0, 4 * MIB), volume="db")
+    ctl(primary, "verify", "db")
+    for node in roles:
+        node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+    for node, places in ((primary, on_primary), (follower, (2, 3))):
+        with backings_of(nodes, "db")[node.name].open("r+b") as file:
+            for place in places:
+                os.pwrite(file.fileno(), b"rot", place * MIB + 33 * 4096)
+            os.fsync(file.fileno())
+    ctl(primary, "verify", "db", exit_status=10)
+    before = primary.volume("db")["generation"]["counter"]
+
+    ctl(primary, "set", "db", "replicas=2", "--background")
+    wait_listed(primary, "db", lambda v: len(v["nodes"]) == 2 and v["in_sync"], 30)
+    serving = wait_serving(nodes, "db")
+    assert serving.volume("db")["generation"]["counter"] <= before + 3
+    assert steps.read(serving, "db") == content
+
+
 def grow_beside_a_damaged_snapshot(nodes):
     """Add a replica while the only good copy of a snapshot is on a stopped secondary.
 
