@@ -491,7 +491,8 @@ class Verification(Feature):
     def _without_former(self) -> Results:
         """Return the results without the damage of a third replica that has left."""
         volume, results = self._volume, self.results
-        if not (self._has_had_three and results.damage):
+        # A new replica has no generation until its copy ends.
+        if volume.record.fresh or not (self._has_had_three and results.damage):
             return results
         present = {*report.node_names(volume), *volume.record.generation.named}
         for each in self.results.damage:

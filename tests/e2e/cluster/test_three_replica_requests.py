@@ -248,6 +248,27 @@ def test_a_shrink_ends_beside_damage_of_the_replica_that_leaves(nodes, on_primar
     assert steps.read(serving, "db") == content
 
 
+def test_a_new_replica_keeps_running_when_its_copy_finds_damage(nodes):
+    ctl(nodes["alpha"], "create", "db", "8MiB", "resync_rate_limit=1M", "--nodes=alpha,beta")
+    primary = wait_serving(nodes, "db")
+    steps.write(primary, (0, 8 * MIB), volume="db")
+    ctl(primary, "verify", "db")
+    for name, path in backings_of(nodes, "db").items():
+        nodes[name].wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+        with path.open("r+b") as file:
+            os.pwrite(file.fileno(), name.encode(), 3 * MIB + 33 * 4096)
+            os.fsync(file.fileno())
+
+    before = len(primary.events("RESYNC_FINISHED"))
+    ctl(primary, "set", "db", "replicas=3", "--background")
+
+    def crashes():
+        return [each for node in nodes for each in node.events("WORKER_ENDED")]
+
+    wait_for(lambda: crashes() or len(primary.events("RESYNC_FINISHED")) > before, deadline_s=60)
+    assert not crashes()
+
+
 def grow_beside_a_damaged_snapshot(nodes):
     """Add a replica while the only good copy of a snapshot is on a stopped secondary.
 
