@@ -116,3 +116,27 @@ def test_a_confirmation_does_not_cover_a_snapshot_that_was_not_listed(three, cha
     volume = wait_held_up(beta, "good copy of the snapshot db@monday")
     follow(nodes, volume["next"], 2)
     wait_listed(beta, "db", has_left, deadline_s=120)
+
+
+@pytest.mark.parametrize("change", REMOVALS)
+def test_a_stopped_replica_does_not_leave_before_it_has_listed_its_snapshots(three, change):
+    nodes, _disk = three
+    alpha, beta = nodes["alpha"], nodes["beta"]
+    if change == "move":  # that request is refused once the replica is stopped
+        with steps.connected(alpha, "db"):
+            ctl(beta, *REMOVALS[change], "--background")
+            obstacles = take_only_on_alpha(nodes)
+        wait_held_up(beta, "good copy of the snapshot db@monday")
+        ctl(alpha, "volume", "stop", "db")
+    else:
+        obstacles = take_only_on_alpha(nodes)
+        ctl(alpha, "switch", "db", "--to=beta")
+        wait_three(nodes, "db")
+        ctl(alpha, "volume", "stop", "db")
+        ctl(beta, *REMOVALS[change], "--background")
+    volume = wait_held_up(beta, "is stopped on alpha, which may have the only copy")
+    for obstacle in obstacles:
+        obstacle.unlink()
+    follow(nodes, volume["next"], 1)
+    wait_listed(beta, "db", lambda v: has_left(v) or len(v["nodes"]) == 2, deadline_s=120)
+    assert list(holders(beta)) == ["monday"]

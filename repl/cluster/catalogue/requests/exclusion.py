@@ -26,7 +26,9 @@ def to_check(
     if move is not None and (move.is_replacement or move.newcomer.node in report.three.named):
         return None
     removal = MoveReplica(view, old, leaving, is_in_place=False)
-    return removal if leaving in report.three.in_sync or _is_running(removal) else None
+    own = _leaving_report(removal)
+    can_list = leaving in report.three.in_sync or (own is not None and not own.is_unusable)
+    return removal if can_list else None
 
 
 def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Trouble | None:
@@ -34,6 +36,10 @@ def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Troubl
     volume, leaving = removal.volume, removal.leaving
     name = volume.name
     if seen.listings.get(leaving) is None:
+        if (own := _leaving_report(removal)) is not None and own.is_stopped:
+            why = f"{name} is stopped on {leaving}, which may have the only copy of a snapshot"
+            start = Step(command=f"replctl volume start {name}", node=leaving)
+            return Trouble("MOVE_BLOCKED", why, Advice(start))
         # A replica that hangs must be able to go.
         if leaving not in report.three.in_sync and seen.uses.get(leaving) is None:
             return None
@@ -59,8 +65,7 @@ def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Troubl
     return None
 
 
-def _is_running(removal: MoveReplica) -> bool:
+def _leaving_report(removal: MoveReplica) -> ReplicaReport | None:
     replica = removal.volume.replica_on(removal.leaving)
     assert replica is not None
-    own = removal.view.report_of(removal.volume.name, replica)
-    return own is not None and not (own.is_unusable or own.is_stopped)
+    return removal.view.report_of(removal.volume.name, replica)
