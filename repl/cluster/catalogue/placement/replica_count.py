@@ -66,8 +66,9 @@ def changed(view: ClusterView, volume: VolumeEntry, count: int, random_id: Rando
     if count == 2:
         return replace(volume, is_shrinking=True, is_growing=False)
     if volume.is_shrinking:
-        # In a move, `excluded` belongs to that.
-        return replace(volume, is_shrinking=False, excluded=volume.excluded if volume.move else "")
+        if volume.move:  # the exclusion and the confirmation belong to that
+            return replace(volume, is_shrinking=False)
+        return replace(volume, is_shrinking=False, excluded="", expendable_snapshots=())
     return _with_third(view, volume, random_id)
 
 

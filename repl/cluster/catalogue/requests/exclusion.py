@@ -6,7 +6,8 @@ The request has checked that too, but the exclusion may come hours later.
 from __future__ import annotations
 
 from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
-from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.model.reports import DOWN_AFTER_S, ClusterView, ReplicaReport
+from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.requests import consequences
 from repl.cluster.catalogue.requests.consequences import MoveReplica, Seen
 from repl.messages.steps import Advice, Step
@@ -31,7 +32,7 @@ def to_check(
     return removal if can_list else None
 
 
-def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Trouble | None:
+def why_waits(removal: MoveReplica, seen: Seen, primary: Primary) -> Trouble | None:
     """Return a trouble if the removal may lose a snapshot that no confirmation covers."""
     volume, leaving = removal.volume, removal.leaving
     name = volume.name
@@ -40,8 +41,7 @@ def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Troubl
             why = f"{name} is stopped on {leaving}, which may have the only copy of a snapshot"
             start = Step(command=f"replctl volume start {name}", node=leaving)
             return Trouble("MOVE_BLOCKED", why, Advice(start))
-        # A replica that hangs must be able to go.
-        if leaving not in report.three.in_sync and seen.uses.get(leaving) is None:
+        if _hangs(leaving, seen, primary):
             return None
         why = f"{leaving} does not list its snapshots of {name}, and may have the only copy of one"
         look = Step("see the cause", f"replctl snapshot list {name}", node=leaving)
@@ -50,19 +50,25 @@ def why_waits(removal: MoveReplica, seen: Seen, report: ReplicaReport) -> Troubl
     if unconfirmed := [each for each in at_stake if each.id not in volume.expendable_snapshots]:
         why = f"no node but {leaving} has a good copy of the snapshot {name}@{unconfirmed[0].name}"
         request = f"move {name} --from {leaving}" if volume.move else f"set {name} replicas=2"
-        # Release 0.5 would not record the confirmation.
-        primary = report.three.members[0]
         advice = Advice(
             Step("let another node fetch it", f"replctl status {name}"),
             Step(
                 "or go on without it",
                 f"replctl {request} --confirm {name}",
-                node=primary,
+                node=primary.node,  # release 0.5 would not record the confirmation
                 loses="that snapshot",
             ),
         )
         return Trouble("SNAPSHOTS_AT_STAKE", why, advice)
     return None
+
+
+def _hangs(node: str, seen: Seen, primary: Primary) -> bool:
+    """Return whether a replica that has listed no snapshots cannot be expected to do so."""
+    if node in primary.report.three.in_sync:
+        return False
+    absence = primary.absences.get(node)
+    return seen.uses.get(node) is None or (absence is not None and absence.lost_s >= DOWN_AFTER_S)
 
 
 def _leaving_report(removal: MoveReplica) -> ReplicaReport | None:

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.cluster.catalogue.model.entries import Trouble, VolumeEntry
-from repl.cluster.catalogue.model.reports import ClusterView, ReplicaReport
+from repl.cluster.catalogue.model.reports import ClusterView
+from repl.cluster.catalogue.placement.rebuilding import Primary
 from repl.cluster.catalogue.requests import exclusion
 from repl.cluster.catalogue.requests.consequences import Seen
 from repl.node.supervisor.catalogue.inquiry import Inquiry
@@ -43,16 +44,16 @@ class Exclusions:
         self._surveys: dict[str, _Survey] = {}
 
     def checked(
-        self, view: ClusterView, old: VolumeEntry, new: VolumeEntry, report: ReplicaReport
+        self, view: ClusterView, old: VolumeEntry, new: VolumeEntry, primary: Primary
     ) -> VolumeEntry | Trouble | None:
         """Return `new` if the primary may write it, and None while the nodes have not answered."""
-        removal = exclusion.to_check(view, old, new, report)
+        removal = exclusion.to_check(view, old, new, primary.report)
         if removal is None:
             return new
         last = self._renewed(old)
         if last.seen is None:
             return None
-        if trouble := exclusion.why_waits(removal, last.seen, report):
+        if trouble := exclusion.why_waits(removal, last.seen, primary):
             return trouble
         return new if last.age_s <= FRESH_S else None
 

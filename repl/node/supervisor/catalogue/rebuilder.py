@@ -96,7 +96,7 @@ class Rebuilder:
         decide = third_replica.decide if entry.has_three else rebuilding.decide
         decided = decide(view, entry, primary, random_id)
         if isinstance(decided, VolumeEntry):
-            decided = self._exclusions.checked(view, entry, decided, primary.report)
+            decided = self._exclusions.checked(view, entry, decided, primary)
         moves = rebuilding.unstable_moves(view, entry, primary, random_id)
         watch = self._reporter.watches[name]
         watch.obstacles = {node: each for node, each in moves.items() if isinstance(each, Trouble)}
