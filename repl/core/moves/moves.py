@@ -18,7 +18,7 @@ from repl.core.membership.generations import Generations
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
 from repl.core.model import guards, lineage
-from repl.core.model.differences import Differences
+from repl.core.model.differences import BLOCK_BYTES, Differences
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.placement import Move
 from repl.core.model.procedure import Awaited, Procedure, Steps
@@ -114,6 +114,8 @@ class Moves(Feature):
         self._was_slow = False
         #: This replica's damage when `_replace_unlisted_zeroes` last looked at it.
         self._damaged: Differences = ()
+        #: The lost ranges when `_revisit_lost` last looked at them.
+        self._lost: Differences = ()
 
     @property
     def _peer(self) -> Peer:
@@ -268,6 +270,7 @@ class Moves(Feature):
             extra.drop("the move does not continue now")
         self._replace_unlisted_zeroes(extra)
         self._replace_unproven_zeroes(extra)
+        self._revisit_lost(extra)
         if self._procedure.is_running:
             if self._why_no_swap(extra) is not None:
                 self._call_off()
@@ -298,6 +301,19 @@ class Moves(Feature):
             return  # that takes turns for each lost block, and each search visits them all
         if newcomer.source is not None and newcomer.source.has_lost_without_digest():
             newcomer.drop("a lost block has no digest: the handshake begins anew")
+
+    def _revisit_lost(self, newcomer: Peer) -> None:
+        """Keep the rescue rule: have the copy read a block again that both members have lost."""
+        lost, source = self._volume.coverage.lost, newcomer.source
+        # Without the peer, the swap does not wait, and the check after it heals such a block.
+        if source is None or not self._peer.is_established or lost == self._lost:
+            return
+        fresh, self._lost = set(lost) - set(self._lost), lost
+        given_up = source.lost_blocks
+        for start, end, _ in sorted(fresh):
+            is_new = not given_up.issuperset(range(start, end, BLOCK_BYTES))
+            if is_new and source.may_have_sent((start, end - start)):
+                source.skip(start, end - start)
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """Tell the newcomer of a new generation, which all later frames carry."""

@@ -517,6 +517,13 @@ def both_members_rot_in_a_planned_move(move: Copied) -> None:
     move.expect_good_block(move.newcomer, move.staying)
 
 
+@copied_case(is_replacement=False)
+def both_members_rot_while_the_newcomer_stays_connected(move: Copied) -> None:
+    move.rot(move.staying, move.pair.secondary)
+    move.pair.scenario.run(10.0)
+    move.expect_good_block(move.newcomer, move.staying)
+
+
 @copied_case()
 def the_source_rots_and_cannot_be_healed(move: Copied) -> None:
     move.rot(move.staying)
