@@ -394,7 +394,7 @@ class _Check(Check):
             self._fail_replica(f"read at {kept[0][0]}: the peer lacks a write that waits for it")
             return
         if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
-            self._prove_loss(proof, unproven)
+            self._prove_loss(proof, here, unproven)
             return
         recorded = proof.knows(there)
         if self._peer is not None and can_condemn(self._peer):
@@ -472,17 +472,25 @@ class _Check(Check):
         )
         return self._aim.heals and (is_copying or is_replacing)
 
-    def _prove_loss(self, proof: UnitProof, lost: int) -> None:
-        """Give unreadable blocks a digest that no replica matches, or else fail this replica.
+    def _prove_loss(self, proof: UnitProof, here: VerifyResult, lost: int) -> None:
+        """Give unreadable blocks the mark of a loss, or else fail this replica.
 
-        Without a digest, the other replica's older block or its zeroes would later pass for them.
+        Without that mark, the other replica's older block or its zeroes would later pass for them.
         """
         if unmarkable := self._spans(lost & self._marked):
             why = f"read at {unmarkable[0][0]}: no replica has it, and it can get no digest"
             self._fail_replica(why)
             return
         self._marked |= lost
-        self._have_adopted(lost, proof.expected, self._on_marked, is_remote=False)
+        volume = self._replicas.volume
+        targets = [each for each in volume.peers_and_extra() if each.source is not None]
+        are_told = bool(targets) and all(map(can_condemn, targets))
+        if volume.extra is not None and here.stored and are_told:
+            # A stored mark would also accuse the good copy of a further replica that is away.
+            request = self._request(VerifyStep.CONDEMN, condemned_in(here) | lost)
+            self._replicas.ask(request, self._on_marked, is_remote=False)
+        else:
+            self._have_adopted(lost, proof.expected, self._on_marked, is_remote=False)
 
     def _on_marked(self, result: VerifyResult) -> None:
         if self._goes_on(result):

@@ -573,6 +573,27 @@ def a_repair_takes_the_kept_copy_from_the_newcomer(move: Copied) -> None:
     move.expect_good_block(move.newcomer, move.staying)
 
 
+@copied_case()
+def the_replaced_node_returns_with_the_copy_of_an_unreadable_sector(move: Copied) -> None:
+    pair = move.pair
+    pair.secondary.start()
+    pair.until(lambda: move.staying.core.state.peers[pair.secondary.name].is_established)
+    with seeds.without_background_passes():
+        pair.scenario.run(1.0)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        pair.scenario.run(10.0)
+        pair.lose_secondary()
+        pair.checker.spoil(move.staying, AT)
+        seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
+        move.reconnect()
+        pair.secondary.start()
+        pair.until(lambda: move.staying.core.state.peers[pair.secondary.name].is_established)
+        run_order(pair.scenario, [move.staying], VerifyOrder(heals=True))
+    move.expect_good_block(move.staying, pair.secondary)
+    if move.staying.core.damaged:
+        raise Violation(Rule.CONVERGENCE, "the block stays listed")
+
+
 def play(name: str) -> None:
     """Play a case. Raises `Violation`."""
     snapshot_bytes = 8 << 20 if CASES.get(name) is a_snapshot_is_taken else 0
