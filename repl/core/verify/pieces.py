@@ -21,7 +21,14 @@ from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.range_locks import Reservation
 from repl.core.replication.writes import ClientWrites
 from repl.core.verify import suspicion
-from repl.core.verify.proof import UnitProof, beyond_doubt, judge, stored_form, unrefuted
+from repl.core.verify.proof import (
+    UnitProof,
+    beyond_doubt,
+    judge,
+    only_condemned,
+    stored_form,
+    unrefuted,
+)
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import (
     PIECE_BYTES_MAX,
@@ -393,7 +400,7 @@ class _Check(Check):
         if self._aim.heals and (kept := self._kept_there(unsupplied)):
             self._fail_replica(f"read at {kept[0][0]}: the peer lacks a write that waits for it")
             return
-        if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
+        if self._is_leaving_out and (unproven := unsupplied & ~self._proven(proof, here)):
             self._prove_loss(proof, here, unproven)
             return
         recorded = proof.knows(there)
@@ -472,6 +479,16 @@ class _Check(Check):
         )
         return self._aim.heals and (is_copying or is_replacing)
 
+    @property
+    def _can_targets_condemn(self) -> bool:
+        """Whether each replica that is getting a copy now can condemn what that leaves out."""
+        peers = self._replicas.volume.peers_and_extra()
+        return all(can_condemn(each) for each in peers if each.source is not None)
+
+    def _proven(self, proof: UnitProof, here: VerifyResult) -> int:
+        """Return the blocks whose record here keeps a target's content from passing for them."""
+        return proof.knows(here) & ~(0 if self._can_targets_condemn else only_condemned(here))
+
     def _prove_loss(self, proof: UnitProof, here: VerifyResult, lost: int) -> None:
         """Give unreadable blocks the mark of a loss, or else fail this replica.
 
@@ -482,15 +499,25 @@ class _Check(Check):
             self._fail_replica(why)
             return
         self._marked |= lost
-        volume = self._replicas.volume
-        targets = [each for each in volume.peers_and_extra() if each.source is not None]
-        are_told = bool(targets) and all(map(can_condemn, targets))
-        if volume.extra is not None and here.stored and are_told:
+        volume, condemned = self._replicas.volume, condemned_in(here)
+
+        def release(stored: VerifyResult) -> None:
+            # The mark judges other replicas only once the block is no longer condemned.
+            if any(volume.coverage.uncovered.any_in(*span) for span in self._spans(lost)):
+                self._on_marked(stored)
+            elif self._goes_on(stored):
+                self._set_condemned(condemned & ~lost)
+
+        if volume.extra is not None and here.stored and self._can_targets_condemn:
             # A stored mark would also accuse the good copy of a further replica that is away.
-            request = self._request(VerifyStep.CONDEMN, condemned_in(here) | lost)
-            self._replicas.ask(request, self._on_marked, is_remote=False)
+            self._set_condemned(condemned | lost)
         else:
-            self._have_adopted(lost, proof.expected, self._on_marked, is_remote=False)
+            then = release if condemned & lost else self._on_marked
+            self._have_adopted(lost, proof.expected, then, is_remote=False)
+
+    def _set_condemned(self, blocks: int) -> None:
+        request = self._request(VerifyStep.CONDEMN, blocks)
+        self._replicas.ask(request, self._on_marked, is_remote=False)
 
     def _on_marked(self, result: VerifyResult) -> None:
         if self._goes_on(result):

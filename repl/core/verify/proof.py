@@ -187,6 +187,13 @@ def judge_three(answers: list[VerifyResult]) -> TrioProof:
     return proof
 
 
+def only_condemned(answer: VerifyResult) -> int:
+    """Return the condemned blocks that have the mark of a loss in place of a digest."""
+    condemned = condemned_in(answer)
+    blocks = range(condemned.bit_length())
+    return condemned & sum((stored_of(answer, block) == LOSS_MARK) << block for block in blocks)
+
+
 def blank_in(answer: VerifyResult) -> int:
     """Return the blocks that are zeroes.
 

@@ -402,6 +402,28 @@ def an_older_newcomer_becomes_primary_before_a_background_pass(rebuild: Rebuild)
 
 
 @rebuild_case
+def an_older_newcomer_follows_one_for_which_a_sector_was_condemned(rebuild: Rebuild) -> None:
+    pair, core = rebuild.pair, rebuild.staying.core
+    with seeds.without_background_passes():
+        pair.scenario.run(1.0)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        pair.scenario.run(10.0)
+        pair.checker.spoil(rebuild.staying, AT)
+        with mock.patch.object(Moves, "_swap", return_value=iter(())):
+            pair.world.mover.is_reconciling = False
+            pair.world.mover.begin(rebuild.staying, is_replacement=True, is_zeroes=True)
+            pair.until(lambda: core.record.condemned)
+            rebuild.newcomer.crash()
+        with mock.patch.object(hello, "DIGESTS_LEVEL", 0):
+            rebuild.newcomer.start()
+            rebuild.finish()
+            pair.scenario.run(2.0)
+            rebuild.expect_failed_read()
+            rebuild.switch()
+            rebuild.expect_failed_read()
+
+
+@rebuild_case
 def the_newcomer_is_left_alone_before_a_background_pass(rebuild: Rebuild) -> None:
     rebuild.pair.checker.plant(rebuild.staying, AT, 1)
     with seeds.without_background_passes():
@@ -575,6 +597,21 @@ def a_repair_takes_the_kept_copy_from_the_newcomer(move: Copied) -> None:
 
 @copied_case()
 def the_replaced_node_returns_with_the_copy_of_an_unreadable_sector(move: Copied) -> None:
+    _return_with_unreadable_sector(move, move.reconnect)
+
+
+@copied_case()
+def the_replaced_node_returns_after_a_heal_without_the_newcomer(move: Copied) -> None:
+    def heal_alone() -> None:
+        core = move.staying.core
+        move.newcomer.crash()
+        move.pair.until(lambda: not core.state.extra.connected)
+        seeds.ask(move.pair.scenario, [(OpKind.WRITE, AT, SECTOR_BYTES)], 30.0)
+
+    _return_with_unreadable_sector(move, heal_alone)
+
+
+def _return_with_unreadable_sector(move: Copied, try_heal: Callable[[], None]) -> None:
     pair = move.pair
     pair.secondary.start()
     pair.until(lambda: move.staying.core.state.peers[pair.secondary.name].is_established)
@@ -585,7 +622,7 @@ def the_replaced_node_returns_with_the_copy_of_an_unreadable_sector(move: Copied
         pair.lose_secondary()
         pair.checker.spoil(move.staying, AT)
         seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
-        move.reconnect()
+        try_heal()
         pair.secondary.start()
         pair.until(lambda: move.staying.core.state.peers[pair.secondary.name].is_established)
         run_order(pair.scenario, [move.staying], VerifyOrder(heals=True))
