@@ -194,6 +194,11 @@ def _against_loss(found: dict[str, Any]) -> Iterator[Step | str]:
         "then restore their files from a snapshot or a backup, and verify again",
         loses="what is still intact there",
     )
+    yield Step(
+        "or, if you find all listed ranges intact on one node, take them from there",
+        f"replctl verify {found['volume']} --repair --from NODE",
+        loses="what the other replicas have in the listed ranges",
+    )
 
 
 def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:

@@ -92,3 +92,8 @@ def test_a_repair_is_advised_for_damage_that_a_heal_has_left():
 def test_a_repair_of_lost_data_warns_that_another_copy_may_be_good():
     warnings = repair_warnings(found(BLOCK | {"lost": True}), "alpha")
     assert any("may still have a good copy" in each for each in warnings)
+
+
+def test_a_lost_block_may_be_taken_from_a_node_as_the_last_way():
+    text = result(found(BLOCK | {"lost": True}))
+    assert text.endswith("replctl verify db --repair --from NODE")
