@@ -9,7 +9,7 @@ from typing import Any
 from repl.api.progress import percent, resume_command, run_name
 from repl.api.schema import DifferenceStatus, VerifyRunStatus
 from repl.messages.sanitize import one_line
-from repl.messages.steps import Step
+from repl.messages.steps import Advice, Step
 from repl.messages.units import describe_duration, format_rate, format_size
 
 #: The most ranges that are listed without --json.
@@ -186,18 +186,18 @@ def _against_loss(found: dict[str, Any]) -> Iterator[Step | str]:
     if current_bytes >= found["lost_bytes"]:
         yield "get the lost data back with the commands above, then verify again"
         return
-    yield (
+    yield from Advice(
         "save the lost ranges from each node's backing: they can include INTACT blocks that are "
-        "newer than any snapshot or backup"
-    )
-    yield Step(
-        "then restore their files from a snapshot or a backup, and verify again",
-        loses="what is still intact there",
-    )
-    yield Step(
-        "or, if you find all listed ranges intact on one node, take them from there",
-        f"replctl verify {found['volume']} --repair --from NODE",
-        loses="what the other replicas have in the listed ranges",
+        "newer than any snapshot or backup",
+        Step(
+            "then restore their files from a snapshot or a backup, and verify again",
+            loses="what is still intact there",
+        ),
+        Step(
+            "or, if you find all listed ranges intact on one node, take them from there",
+            f"replctl verify {found['volume']} --repair --from NODE",
+            loses="what the other replicas have in the listed ranges",
+        ),
     )
 
 
