@@ -744,13 +744,28 @@ class Checker:
                 return False
         return accused.data.image[span] != source.data.image[span]
 
+    def _is_unprovable(self, target: Node, block: int) -> bool:
+        """Whether a resync is to copy a block that its source cannot read, and has no digest of.
+
+        Nothing then shows that the target's copy is current, even if it is.
+        """
+        for source in self.others_of(target):
+            if source.running and target in targets_of(source):
+                (link,) = (it for it in source.core.state.others() if it.name == target.name)
+                if link.source is None or link.source.target_has(block, BLOCK_BYTES):
+                    return False
+                is_unreadable = bool(disk_of(source).bad_in(block, BLOCK_BYTES))
+                is_condemned = bool(source.core.coverage.condemned.within(block, 1))
+                return is_unreadable and is_condemned and not self.stored(source, block)
+        return False
+
     def _check_results(self, node: Node, results: Results) -> None:
         for each in self._world.replicas.values():
             for block in blocks_in(results.damage_of(each.node_id).ranges):
                 if (each.node_id, block) not in self._accused:
                     self._accused.add((each.node_id, block))
                     self.reached["listed"] += 1
-                    if self._is_behind(each, block, node):
+                    if self._is_behind(each, block, node) or self._is_unprovable(each, block):
                         self._spoiled[each.name].add(block)  # a resync leaves it out
                     self._check_accused(each, block, f"the list of {node.name}")
         run = results.run
