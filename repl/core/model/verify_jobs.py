@@ -100,6 +100,8 @@ class VerifyResult:
     error: str = ""
     #: The node was not in a state to do it, and has changed nothing.
     is_declined: bool = False
+    #: False in an examination by release 0.5, whose `stored` shows no block as condemned.
+    can_condemn: bool = True
 
 
 @dataclass(frozen=True, slots=True)

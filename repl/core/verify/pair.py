@@ -153,6 +153,8 @@ class Pair(Replicas):
             answered_s[self.peer.name] = self.volume.now
             return
         result = requests.result_from(frame, entry[0])
+        if entry[0].step is VerifyStep.EXAMINE and not requests.can_condemn(self.peer):
+            result = replace(result, can_condemn=False)
         if entry[0].step in _READS_OF_A_CHECK and not result.is_declined:
             answered_s[self.peer.name] = self.volume.now
         self._on_result(number, result)

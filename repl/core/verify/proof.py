@@ -106,13 +106,27 @@ def _binding(answers: list[VerifyResult], block: int) -> set[bytes]:
     """Return the stored digests of a block that judge every replica.
 
     The mark of a condemned copy says nothing of a different one, which may have been healed.
+    But without any other digest, it judges beside a copy that may be an unrecorded loss.
     """
-    return {
+    binding = {
         digest
         for each in answers
         if (digest := stored_of(each, block))
         and not (digest == LOSS_MARK and condemned_in(each) >> block & 1)
     }
+    if binding or not any(stored_of(each, block) for each in answers):
+        return binding
+    return {LOSS_MARK} if _may_hide_loss(answers, block) else set()
+
+
+def _may_hide_loss(answers: list[VerifyResult], block: int) -> bool:
+    """Return whether a replica that cannot condemn has content for which no other one vouches.
+
+    That may be the zeroes or the older block that it has kept when a copy left the block out.
+    """
+    unit = slice(block * DIGEST_BYTES, (block + 1) * DIGEST_BYTES)
+    vouched = {e.data[unit] for e in answers if e.can_condemn and not condemned_in(e) >> block & 1}
+    return any(e.data[unit] not in (UNREADABLE, *vouched) for e in answers if not e.can_condemn)
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from repl.core.model.coverage import STORED_BYTES
+from repl.core.model.coverage import LOSS_MARK, STORED_BYTES
 from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.outbox import WriteKind
 from repl.core.model.read_check import ReadCheck
@@ -19,6 +19,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.model.verify_results import Results, RunState
 from repl.core.model.write import Write
+from repl.core.verify.requests import can_condemn
 from repl.disk.replica.digests import Expected, stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.condemned import CondemnedBlocks
@@ -312,11 +313,16 @@ class Checker:
 
         A mend may do that before the resync meets the block. The mark must fit neither zeroes nor
         the peer's older data, or those would pass for an acknowledged write.
+        Beside a peer that cannot condemn, a condemned block can also get the mark later.
         """
         length = self._length(node, block)
         older = [disk_of(each).shown(block, length) for each in self.others_of(node)]
         if digest in map(stored_digests_of, (*older, bytes(length))):
             return False
+        if digest == LOSS_MARK and not all(map(can_condemn, node.core.state.peers.values())):
+            running = [each for each in (node, *self.others_of(node)) if each.running]
+            if any(each.core.coverage.condemned.within(block, length) for each in running):
+                return True
         is_alone = not all(each.is_established for each in node.core.state.others())
         is_unreadable = bool(disk_of(node).bad_in(block, BLOCK_BYTES))
         return is_alone and is_unreadable and not self.stored(node, block)

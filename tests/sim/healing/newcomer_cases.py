@@ -403,6 +403,27 @@ def an_older_newcomer_becomes_primary_before_a_background_pass(rebuild: Rebuild)
 
 @rebuild_case
 def an_older_newcomer_follows_one_for_which_a_sector_was_condemned(rebuild: Rebuild) -> None:
+    _rebuild_on_older_newcomer(rebuild, lambda: None)
+
+
+@rebuild_case
+def an_older_newcomer_gets_zeroes_for_a_readable_block_without_a_digest(rebuild: Rebuild) -> None:
+    _rebuild_on_older_newcomer(rebuild, lambda: disk_of(rebuild.staying).bad.discard(AT))
+
+
+@rebuild_case
+def the_mark_of_a_loss_vanishes_as_an_older_newcomer_joins(rebuild: Rebuild) -> None:
+    def lose_digests() -> None:
+        staying = rebuild.staying
+        rebuild.pair.until(lambda: rebuild.newcomer.core.state.commits.stored.lineage)
+        rebuild.pair.checker.on_file_fault(staying)
+        staying.turn(staying.core.verification.on_digest_file_lost)
+
+    _rebuild_on_older_newcomer(rebuild, lose_digests)
+
+
+def _rebuild_on_older_newcomer(rebuild: Rebuild, on_started: Callable[[], None]) -> None:
+    """Have a bad sector without a digest condemned, and then go on with release 0.5."""
     pair, core = rebuild.pair, rebuild.staying.core
     with seeds.without_background_passes():
         pair.scenario.run(1.0)
@@ -416,11 +437,38 @@ def an_older_newcomer_follows_one_for_which_a_sector_was_condemned(rebuild: Rebu
             rebuild.newcomer.crash()
         with mock.patch.object(hello, "DIGESTS_LEVEL", 0):
             rebuild.newcomer.start()
+            on_started()
             rebuild.finish()
             pair.scenario.run(2.0)
             rebuild.expect_failed_read()
             rebuild.switch()
             rebuild.expect_failed_read()
+
+
+@rebuild_case
+def an_older_newcomer_keeps_the_former_content_of_a_bad_sector(rebuild: Rebuild) -> None:
+    pair = rebuild.pair
+    with (
+        seeds.without_background_passes(),
+        mock.patch.object(hello, "DIGESTS_LEVEL", 0),
+        ExitStack() as hold,
+    ):
+        move = Copied(pair, hold, is_replacement=True)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        move.newcomer.crash()
+        pair.until(lambda: not move.staying.core.state.extra.connected)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        pair.scenario.run(10.0)
+        pair.checker.spoil(move.staying, AT)
+        move.newcomer.start()
+        move.await_copy()
+        rebuild.lose_digests()
+        move.allow_swap()
+        rebuild.finish()
+        pair.scenario.run(2.0)
+        rebuild.expect_failed_read()
+        rebuild.switch()
+        rebuild.expect_failed_read()
 
 
 @rebuild_case
@@ -441,15 +489,15 @@ class Copied(Moving):
 
     def __init__(self, pair: Pair, hold: ExitStack, *, is_replacement: bool) -> None:
         super().__init__(pair)
-        if is_replacement:
+        if is_replacement and pair.secondary.running:
             pair.lose_secondary()
         hold.enter_context(mock.patch.object(Moves, "_swap", return_value=iter(())))
         self.allow_swap = hold.close
         pair.world.mover.is_reconciling = False
         pair.world.mover.begin(self.staying, is_replacement=is_replacement, is_zeroes=True)
-        self._await_copy()
+        self.await_copy()
 
-    def _await_copy(self) -> None:
+    def await_copy(self) -> None:
         state = self.staying.core.state
         self.pair.until(
             lambda: state.extra and state.extra.source and state.extra.source.is_complete
@@ -474,12 +522,12 @@ class Copied(Moving):
         self.pair.scenario.run(10.0)
         if not self.staying.core.is_primary:
             self.pair.world.promote(self.staying)
-        self._await_copy()
+        self.await_copy()
 
     def reconnect(self) -> None:
         core = self.staying.core
         self.staying.turn(lambda: core.drop_peer(self.newcomer.name, "the link has failed"))
-        self._await_copy()
+        self.await_copy()
 
     def expect_good_block(self, *nodes: Node) -> None:
         for node in nodes:
