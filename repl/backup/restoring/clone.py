@@ -72,7 +72,7 @@ def _require_usable(client: Client, what: str, source: str, snapshot_id: str) ->
 
 
 def _damaged_chunks(target: Target) -> Iterator[tuple[int, int]]:
-    """Yield the offset and the length of each chunk in which the volume lists damaged blocks."""
+    """Yield the offset and length of each chunk in which a verify or a read has found damage."""
     size_bytes = target.client.volume(target.volume)["size_bytes"]
     starts: set[int] = set()
     for each in listed_damage(target.client, target.volume):

@@ -135,6 +135,7 @@ def _has_unverified(status: VolumeStatus) -> bool:
     """Return whether the replica may have a snapshot that only another replica can confirm."""
     if not (snapshots := status.get("snapshots")):
         return False
+    # "doubted" is the released JSON key for the number of unverified snapshots.
     unverified_count = snapshots.get("doubted", 0)
     return unverified_count > 0 or is_opening_area(snapshots)
 
